@@ -6,17 +6,16 @@ from __future__ import annotations
 
 import csv
 import io
-import re
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
 from unbroken.core.readable import text as files
+from unbroken.core.readable.tables import column_key, find_header
 from unbroken.planner.quantities import to_money
 
 MAX_FILE_BYTES = 32 << 20
-_MAX_TITLE_LINES = 50
 _EMPTY = frozenset({"", "-", "n/a", "#n/a", "na", "none", "null", "unknown"})
 
 T = TypeVar("T")
@@ -93,8 +92,13 @@ def read_rows(
     lines, line = io.StringIO(text), first_line
     rows: list[Row] = []
     try:
-        skipped, delimiter, titles = _find_header(path, lines, names, required)
-        header = [names.get(_key(title)) for title in titles]
+        if (found := find_header(lines, names, required)) is None:
+            raise ValueError(
+                f"{path}: found no header with the columns {', '.join(required)}, separated by "
+                "commas, semicolons, tabs or |"
+            )
+        skipped, delimiter, titles = found
+        header = [names.get(column_key(title)) for title in titles]
         if twice := next((name for name in columns if header.count(name) > 1), None):
             raise ValueError(
                 f"{path}, line {first_line + skipped}: two columns give {twice!r}; remove or "
@@ -135,21 +139,3 @@ def read_rows(
     if not rows:
         raise ValueError(f"{path}: there are no rows below the header")
     return rows
-
-
-def _find_header(
-    path: str, lines: io.StringIO, names: Mapping[str, str], required: Sequence[str]
-) -> tuple[int, str, list[str]]:
-    for skipped, line in zip(range(_MAX_TITLE_LINES), lines, strict=False):
-        for delimiter in files.delimiters(line):
-            titles = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
-            if {names.get(_key(title)) for title in titles}.issuperset(required):
-                return skipped, delimiter, titles
-    raise ValueError(
-        f"{path}: found no header with the columns {', '.join(required)}, separated by commas, "
-        "semicolons, tabs or |"
-    )
-
-
-def _key(title: str) -> str:
-    return re.sub(r"[\W_]", "", title).lower()

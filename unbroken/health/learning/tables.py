@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import re
 from pathlib import Path
@@ -9,13 +10,13 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
+from unbroken.core.readable.tables import column_key, find_header
 from unbroken.health.files import NODES
 from unbroken.health.formats.text import delimiter, read_text
 from unbroken.health.learning.times import AmbiguousTimes, TimeUnit, to_unix_seconds
 from unbroken.health.records import MIB
 
 MAX_FILE_BYTES = 512 * MIB
-MAX_TITLE_LINES = 50
 ALIASES = {"timestamp": "time", "host": "node", "hostname": "node", "failure": "failed"}
 NOT_READINGS = {
     "time",
@@ -93,7 +94,7 @@ def read_table(
         return pd.DataFrame(columns)
     except AmbiguousTimes as error:
         raise AmbiguousTimes(f"{path}: {error}") from None
-    except (ValueError, OSError) as error:
+    except (ValueError, OSError, csv.Error) as error:
         raise ValueError(f"{path}: {error}") from None
 
 
@@ -102,17 +103,15 @@ def _read_csv(path: Path) -> pd.DataFrame:
     # The recorder may be in the middle of a row.
     if re.fullmatch(r"(telemetry|failure|error)-\d{8}\.csv", path.name):
         text = text.rpartition("\n")[0]
-    titles = text[:MIB].split("\n")[:MAX_TITLE_LINES]
-    skipped = next((number for number, line in enumerate(titles) if _is_header(line)), 0)
-    first, _, body = text.split("\n", skipped)[-1].partition("\n")
-    options = {"sep": delimiter(first), "skipinitialspace": True, "low_memory": False}
-    keys = {
-        name: str
-        for name in pd.read_csv(io.StringIO(first), **options).columns
-        if _key(name) in ("node", "time")
-    }
+    names = ALIASES | {"node": "node", "time": "time"}
+    header = find_header(text[:MIB].split("\n"), names, ("node", "time"))
+    first, _, body = text.split("\n", header.skipped if header else 0)[-1].partition("\n")
+    separator = header.delimiter if header else delimiter(first)
+    options = {"sep": separator, "skipinitialspace": True, "low_memory": False}
+    titles = header.titles if header else ()
+    keys = {title: str for title in titles if names.get(column_key(title)) in ("node", "time")}
     body = re.sub(rf"(?m)^(#.*|{re.escape(first)})$", "", body)
-    body = _without_thousands_points(body, delimiter(first))
+    body = _without_thousands_points(body, separator)
     return pd.read_csv(
         io.BytesIO(f"{first}\n{body}".encode()), dtype=keys, na_values=["[N/A]", "-"], **options
     )
@@ -130,15 +129,6 @@ def _without_thousands_points(body: str, separator: str) -> str:
     ):
         return re.sub(rf"{start}(-?[1-9]\d{{0,2}})\.(\d{{3}}){end}", r"\1\2", body)
     return body
-
-
-def _key(title: str) -> str:
-    name = title.strip(' \t"').lower()
-    return ALIASES.get(name, name)
-
-
-def _is_header(line: str) -> bool:
-    return {"node", "time"} <= set(map(_key, line.split(delimiter(line))))
 
 
 def _seconds(column: pd.Series, unit: TimeUnit | None) -> pd.Series:
