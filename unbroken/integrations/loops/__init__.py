@@ -71,6 +71,10 @@ Terms
     cursor    A wrapper of an iterator that counts the items taken from it.
     pass      One `iter(loader)`, which is usually one epoch.
     replay    Taking the saved number of items from a new iterator, without the loop's body.
+    goal      The saved state of a cursor, which its replay has to reach.
+    top       The start of an outer loop's iteration. A restart runs the code from there again.
+    update    One call of `optimizer.step()`. A training step has one or more.
+    pause     An exit from the loop, as at a time limit, after which the next launch continues.
 
 Modules
 -------

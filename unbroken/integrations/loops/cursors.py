@@ -120,7 +120,7 @@ class Cursor:
         self.body_stand_in: BodyStandIn | None = None
         self.took_short_cut = self._uses_stand_in = False
         self._taken_in_step = (0, 0)
-        """The last step in which the script took items, and how many it took. Stored as a pair."""
+        """The last step in which the script took items, and how many. Snapshots store this pair."""
         self._iterator: Any = None
         self._replaced_iterators: list[Any] = []
         """Earlier iterators. If freed, a generator may close a file that the new one uses."""
@@ -236,7 +236,8 @@ class Cursor:
 
     def _next_recorded(self) -> Any:
         """Return the next item, and record what a replay needs to reproduce and to verify it."""
-        # A loader sees to its own draws. A wrapper's matter only if it holds several batches.
+        # A loader's tracker records the random numbers that the loader draws. Those of a wrapper
+        # around it need `DrawLog` only if it holds several batches, as a shuffle buffer does.
         if self._fetches and max(self._fetches.values()) - self.count <= 1:
             return self._next_with_latest_draws()
         self._draws.begin(self.count)
@@ -246,6 +247,7 @@ class Cursor:
             self._draws.end()
 
     def _next_with_latest_draws(self) -> Any:
+        """Take the next item, and record its time, its digest and the random state before it."""
         streams, fetches = LOADERS.streams, LOADERS.num_fetches
         if self.goal is not None and self.count in self.goal["draws"]:
             streams.write(self.goal["draws"][self.count])
@@ -257,7 +259,7 @@ class Cursor:
             else {}
         )
         began_s = COST_CLOCK.monotonic()
-        # The script's own time must not count as unbroken's overhead. A `Pass` sees to that itself.
+        # The script's own time must not count as unbroken's overhead. A `Pass` excludes it itself.
         item = (next if type(self._iterator) is Pass else unmetered_next)(self._iterator)
         if self.count not in (0, self._count_at_replay):
             self.reading_s += COST_CLOCK.monotonic() - began_s
@@ -302,8 +304,9 @@ class Cursor:
         cursor.
         """
         owned = self.owned_trackers()
-        # Placeholders are safe only if the wrappers hold at most one batch. `itertools.cycle` keeps
-        # all of its items, and would later hand the placeholders out as data.
+        # "is_direct" lets a replay use placeholders instead of loading batches (see `passes`). That
+        # is safe only if the wrappers hold at most one batch. `itertools.cycle` keeps all of its
+        # items, and would later hand the placeholders out as data.
         keeps_items = bool(owned) and any(
             type(member) is itertools.cycle for member in self.inner_iterators()
         )
@@ -488,7 +491,8 @@ class Cursor:
                 newest.resume(replay)
         self._taken_in_step = goal.get("taken", (0, 0))
         saved_fetches = [saved["fetches"] for saved in goal["loaders"]]
-        # Without a fetch, a pass that was made before its cursor is not listed.
+        # Ignore the counts of 0. A cursor lists a pass that is older than itself only once it has
+        # fetched from that pass.
         has_same_fetches = [*filter(None, self._fetches.values())] == [*filter(None, saved_fetches)]
         self.goal = None
         self._streams_before_item = dict(goal["draws"])

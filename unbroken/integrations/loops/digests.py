@@ -51,7 +51,7 @@ class StateDigests:
         """Return the digests of the random generators, the trained state and the tensor variables.
 
         Args:
-            step: The step's number, which selects the share of the models' tensors that is sampled.
+            step: The step's number. Steps take turns in hashing a subset (a share) of the tensors.
             frames: The live variables of each frame.
             streams: The states of the global random generators.
         """

@@ -1,4 +1,7 @@
-"""Find out why a loop is being left, if its condition stands for both a pause and the end.
+"""Find out, as a loop is being left, whether the training is finished or only paused.
+
+After a *pause*, as at a time limit, the next launch continues the run. `pauses` can usually tell
+from the source. `LoopRun` calls this module because one condition may also stand for both:
 
     def should_stop(step):
         return step >= last_step or time.time() > deadline
@@ -29,9 +32,9 @@ _WITHOUT_EFFECT = (
 
 
 def why_true(site: Site, condition: ast.expr, frame: FrameType) -> Why | None:
-    """Return what it means that a condition has just been true in `frame`.
+    """Return "pause" or "end" for an exit condition that has just been true in `frame`.
 
-    Returns None for one that can only mean the end.
+    Returns None if the source shows no way in which the condition could mean a pause.
     """
     if is_pause(site, condition):
         return "pause"
@@ -66,6 +69,8 @@ def cause_of_pause(
     if not causes:
         why = why_true(site, tested.condition, level.frame)
         return tested.condition if why and set(of_ranks(why)) == {"pause"} else None
+    # An all-reduced flag may have been set by another rank alone, and this rank then answers
+    # "unknown". The exit is a pause if all ranks that know a reason answer "pause".
     if tested.is_converted and any(is_pause(site, one) for one in causes):
         own: Why = (
             "unknown" if flag not in level.raised else "pause" if level.raised[flag] else "end"
@@ -77,7 +82,10 @@ def cause_of_pause(
 
 
 _UNKNOWN = object()
-"""A value that cannot be had without side effects. It is true, so it counts for the end."""
+"""The result of an expression that cannot be evaluated safely, such as a call.
+
+It is truthy, so `why_true` takes a condition that it cannot evaluate for the end of the training.
+"""
 
 
 def _evaluate(node: ast.expr, names: dict[str, Any]) -> Any:

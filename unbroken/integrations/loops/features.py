@@ -1,8 +1,9 @@
-"""The ways of finding a loop that later releases have added, as recorded in a run's settings.
+"""Record in a run's settings how its loop was found, so that a newer release can resume the run.
 
-A run must resume with the search that created it. For example, a script may have two loops, of
-which an older release recognised only the second. The script's first run folder then belongs to
-the second loop, so a newer release must pass over the first loop too. `opening` checks this.
+Releases have added ways of finding a loop and its objects, and a run must resume with the search
+that created it. For example, a script may have two loops, of which an older release recognised
+only the second. The script's first run folder then belongs to the second loop, so a newer release
+must pass over the first loop too. `opening` checks this.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ class GeneratorItems:
 def follow_generator(
     level: Level, iterable: Any, is_resuming: Callable[[], bool]
 ) -> GeneratorItems | None:
-    """If `iterable` is a new generator that trains, return its replacement, or else None.
+    """If a `for` statement reads a new generator that trains, return its replacement, or else None.
 
     It also sets `level.generator`. The generator may be inside `tqdm`, and that inside `enumerate`.
     Other wrappers are not supported, because they have state of their own.

@@ -93,11 +93,11 @@ class Location(NamedTuple):
 
 
 class LoopGraph(ObjectGraph):
-    """The objects that exist when a training loop begins, by path.
+    """The objects that exist when a training loop begins, by path. `opening` creates the graph.
 
-    The walk replaces each plain iterator that it finds with a `Cursor`, which counts its items. In
-    a holder, it does so in place. For a variable, the cursor is in `variables`, and the caller must
-    assign it in the frame.
+    The *walk* is the search through those objects. It replaces each plain iterator that it finds
+    with a `Cursor`, which counts its items. In a holder, it does so in place. For a variable, the
+    cursor is in `variables`, and the caller must assign it in the frame.
 
     Args:
         variables: The live variables of the loop's frame.
@@ -112,7 +112,7 @@ class LoopGraph(ObjectGraph):
         variables: The variables' values at the start of the loop.
         tensor_locations: Where each tensor and array was found, by path.
         savable_loaders: A cache of whether a snapshot can hold each loader that the loop has built.
-        has_endless_loader: One has got a cursor.
+        has_endless_loader: Whether an instance of `_ENDLESS_LOADERS` has been wrapped in a cursor.
         large: Warns of variables that make snapshots large.
     """
 
@@ -156,6 +156,7 @@ class LoopGraph(ObjectGraph):
         found = {}
         seen = set(map(id, self.objects.values()))
         todo = deque(item for item in self.of_type(object) if item[0] not in self.holders)
+        # A path with ":" is a module's layer or tensor, which `_finish_walk` has only named.
         seen -= {id(value) for path, value in self.objects.items() if path.startswith(":")}
         while todo and len(seen) < 4 * MAX_OBJECTS:
             for path, child in _children(*todo.popleft()):

@@ -111,7 +111,10 @@ def leaving(line: int, number: int, condition: Any) -> bool:
 
 
 def cause(line: int, column: int, value: Any) -> Any:
-    """Return `value`, which is one of `Site.causes`, and tell the run if it is true."""
+    """Return `value`, an operand as in `done = a or b`, and tell the run if it is true.
+
+    `line` and `column` are the operand's key in `Site.causes`.
+    """
     if _run is not None and _hooks_are_active() and value:
         _run.raised_flag(sys._getframe(1), (line, column))
     return value
@@ -132,12 +135,12 @@ def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
 
 
 def iterator_in_loop(function: Callable[[Any], Any], iterable: Any) -> Any:
-    """Like `iterator`, for a call that is only a part of the assigned expression."""
+    """Like `iterator`, for a call that is only a part of the value, as in `it = it or iter(x)`."""
     return (iterator_in_setup if _run is None else iterator)(function, iterable)
 
 
 def iterator_in_setup(function: Callable[[Any], Any], iterable: Any) -> Any:
-    """Like `iterator`, but it acts only outside a run. See `setup_iterators`."""
+    """Like `iterator`, but it makes a cursor only before a run is open. See `setup_iterators`."""
     if function is not iter or _run is not None or not _hooks_are_active():
         return function(iterable)
     from unbroken.integrations.loops import setup_iterators
@@ -199,7 +202,8 @@ class _LoopContext:
             self._is_level = True
             return
         with uncatchable():
-            # Once one loop has lost its run, the loops inside it must not take the next folders.
+            # Once unbroken has had to give up an outer loop's run, the loops inside that one must
+            # not open runs either. Each would take the folder of a later training.
             if is_turned_off() or not _libraries_are_supported():
                 return
             from unbroken.integrations.loops.opening import open_run

@@ -1,4 +1,4 @@
-"""A stub for the unsaved parts of an iterator that a restart needs only for a moment.
+"""A stub for an iterator's attribute that cannot be saved, if the script will replace the iterator.
 
 At the start of an epoch, fairseq asks the previous epoch's iterator for its count, and then
 replaces it. A restart runs that code again, so it must rebuild the old iterator. The count is

@@ -1,13 +1,14 @@
-"""Name the state of the project's modules that are first imported during the training.
+"""Warn if a user's module is first imported during the training, and its variables then change.
 
     for step in range(num_steps):
         if step % 100 == 0:
             import curriculum
             curriculum.level += 1
 
-`LoopGraph` has only the modules of the set-up, so a restart imports `curriculum` anew and loses
-`level`. Such a module is compared with what it held at the first snapshot after its import. A cache
-that the module's first use has filled therefore does not count as state.
+Snapshots cover only the modules that were imported before the loop, so a restart imports
+`curriculum` anew and loses `level`. At each snapshot, `LoopVariables` has such a module compared
+with what it held at the first snapshot after its import. A cache that the module's first use has
+filled therefore does not count as state.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class LateModules:
 
 
 class _ModuleGraph(ObjectGraph):
-    """The objects that some modules hold, apart from those of the set-up, which are saved."""
+    """The objects that late modules hold. It leaves out the set-up's objects, which are saved."""
 
     def __init__(self, setup: LoopGraph, modules: Mapping[str, ModuleType]) -> None:
         super().__init__()

@@ -45,8 +45,8 @@ class Level:
             code before the loop assigns them or the enclosing loop's `top` restores them.
         generator: The generator that a `for` statement reads, if that generator's loops are the
             next levels. See `generator_loops`.
-        raised: For each flag that one of `Site.causes` has raised, that cause if it is a pause, and
-            else None.
+        raised: The stop variables, such as `done`, that one of `Site.causes` has made true. Each
+            maps to that condition if it is a pause, such as a time limit, and else to None.
         has_inner: Whether another training loop may run inside this one.
     """
 
@@ -119,12 +119,13 @@ class Stack:
     def read(self) -> list[dict[str, Any]]:
         """Return each frame's live variables, from the outermost frame.
 
-        A flag that a pause has raised reads as 0, or a restart would leave the loop at once.
+        A stop variable that a pause has set reads as 0, or a restart would leave the loop at once.
         """
         found = {frame: frames.read(frame, names) for frame, names in self._frames}
         for level in self._levels:
             for flag, cause in level.raised.items():
                 if cause is not None and flag in found.get(level.frame, ()):
+                    # The product is a zero, and a tensor stays a tensor.
                     found[level.frame][flag] = found[level.frame][flag] * False
         return list(found.values())
 

@@ -1,9 +1,12 @@
-"""The loader classes' own ways to make an iterator, below the patch that `passes` applies.
+"""Make torch's own iterator over a DataLoader, although `loader_registry` has patched the class.
 
-A pass begins with `iter(loader)`, or with `loader._get_iterator()` in a subclass. Torch's
-`__iter__` calls `_get_iterator` too, and that inner call must not begin a second pass. The calling
-frame cannot tell the two apart, because a subclass's `__getattribute__` or a tracing wrapper may be
-in between. So `plain_iter` records which loaders it is working on.
+With the patch, `iter(loader)` begins a *pass*, usually one epoch, whose batches are counted. The
+pass gets its real batches from `plain_iter`, or from `late_iter` during a restart.
+
+A subclass may also begin a pass with `loader._get_iterator()`. Torch's `__iter__` calls that method
+too, and this inner call must not begin a second pass. The calling frame cannot tell the two apart,
+because a subclass's `__getattribute__` or a tracing wrapper may be in between. So `plain_iter`
+records which loaders it is working on.
 """
 
 from __future__ import annotations

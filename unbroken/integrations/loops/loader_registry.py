@@ -1,6 +1,8 @@
-"""Patch `iter(loader)`, and decide for each call whether training may read that pass.
+"""Patch `iter(loader)` for all DataLoaders, so that a snapshot knows how far each has been read.
 
-An epoch's pass gets a `Pass`, and an evaluation in the middle of it gets torch's own iterator.
+A call whose batches the training may read returns a `Pass`, an iterator that counts them. An
+evaluation that reads the same loader in the middle of that epoch gets torch's own iterator, so it
+does not disturb the count. Each loader has one `LoaderTracker`, which holds its position.
 """
 
 from __future__ import annotations
@@ -96,7 +98,7 @@ class LoaderRegistry(FetchState):
         self.version = POSITION_VERSION
 
     def end_setup(self, path_of: Callable[[Any], str | None]) -> None:
-        """Call when the run is opened."""
+        """Mark all tracked loaders as unread since the set-up. Call when the run is opened."""
         self.path_of = path_of
         for tracker in self.trackers.values():
             tracker.is_as_set_up = True
@@ -140,7 +142,7 @@ class LoaderRegistry(FetchState):
         several evaluations, a restart builds it too, and must learn that the workers were running.
 
         Args:
-            variables: Those of each frame of the running loops.
+            variables: The live variables of each frame of the running loops, from the outermost.
         """
         found = {
             f"{depth}:{name}{place}": member

@@ -1,7 +1,9 @@
 """The position of one DataLoader in its newest pass, such as 40 batches into the third epoch.
 
-`LoaderTracker` records and restores it, and `PassReplay` supplies those 40 batches to a restart.
-`passes` has the whole picture.
+A *pass* is one `iter(loader)`, and a *fetch* takes one batch from it. The script reads the batches
+through a *cursor*, which counts them. A restart *replays* the cursor: it takes 40 items again,
+without the loop's body. `LoaderTracker` records and restores the position, and `PassReplay`
+supplies those 40 batches. `passes` follows such a restart in detail.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class FetchGoal(NamedTuple):
         remaining: The number of fetches that are left.
         saved: The loader's `LoaderTracker.state` at the snapshot, or None if the loader's newest
             pass then belonged to another cursor.
-        is_direct: Whether placeholders may be used. See `PassReplay`.
+        is_direct: Whether placeholders may stand in for all batches but the last. See `PassReplay`.
     """
 
     remaining: int
@@ -123,13 +125,15 @@ class LoaderTracker:
 
     Attributes:
         path: The loader's name among the set-up's objects, or "" if it was built during training.
-        variable: See `LoaderRegistry.name_new_loaders`, or "".
+        variable: The frame and variable that hold a loader with persistent workers, such as
+            "0:val_loader", or "". It names a loader without a path. See `name_new_loaders`.
         positioner: Saves and restores the loader's order and its workers' state, and skips batches.
         fetched: The number of batches fetched in the newest pass.
         length: The number of batches in the last pass that reached its end, or 0.
         owners: The cursors that were active when the newest pass began or was last fetched from.
         replay: During a restart, the replay of the saved pass.
-        settings: What `late_iter` needs for a pass that has begun during a replay.
+        settings: The loader's dataset, `collate_fn` and `worker_init_fn` when a pass began during a
+            replay. `late_iter` makes that pass's real iterator from them later.
         is_as_set_up: The loader has not been read since the run was opened. A restart's set-up
             brings it to the same position.
         is_dropped: Tracking has been given up, and this loader's passes act as plain iterators.
@@ -227,7 +231,7 @@ class LoaderTracker:
                 for name in names
                 if (kind := KINDS.get(type(attributes[name])))
             },
-            # A pass saves the samplers itself.
+            # Once a pass has begun, `state` saves the samplers instead.
             "place": self.positioner.state() if self._pass is None else None,
         }
 
@@ -447,7 +451,8 @@ class PassReplay:
         is_same = self._chain == self.saved["chain"] if has_chain else digest == saved_digest
         if is_last and saved_digest and not is_same:
             reason = f"{self._tracker.name} did not repeat its batches"
-            # A sampler's order is compared by itself, so only the augmentation has differed.
+            # If the loader can skip batches, its sampler's order is compared separately. So the
+            # samples are the same here, and only their augmentation has differed.
             self._tracker.loaders.mismatch = (
                 Finding.changed(reason)
                 if self._tracker.positioner.can_skip

@@ -11,7 +11,7 @@ from unbroken.integrations.loops import frames
 
 
 class StepLoss:
-    """Picks the training loss of each step.
+    """Picks the training loss of each step for `LoopRun`, because a plain script reports none.
 
     If the loop assigns `loss` in only one place, the variable is read at the end of the step. With
     several places, one may be a validation that reuses the name. The training loss is then the last
@@ -28,6 +28,7 @@ class StepLoss:
         """Consider a value that has just been assigned to `loss`, or is passed to `backward`."""
         if not _is_scalar(value):
             return
+        # After the update, take only a first value. Before it, take each one with a gradient.
         is_training_loss = self._chosen is None if is_after_update else value.requires_grad
         if is_training_loss:
             # Detached, so that a batch which the script gives up can free its activations.

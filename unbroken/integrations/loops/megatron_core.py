@@ -188,12 +188,13 @@ class CoreTraining:
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool) -> None:
         """Restore what `rank_state` returned, and gather the weights."""
         self._parts.gather_weights()
-        # These loops turn the hooks on after their first iteration, which a restart leaves out.
-        # Without them, no rank would gather the weights that the others have updated.
+        # Megatron's loops turn the forward pre-hooks on after their first iteration, which a
+        # restart skips. Without the hooks, no rank would gather the weights that others updated.
         if saved["has_hooks"] and not self._has_gather_hooks:
             for chunk in self.chunks:
                 chunk.enable_forward_pre_hook()
-            # With the hooks, they put back the functions that start a virtual stage's gather early.
+            # With the hooks, those loops also put back `param_sync_func`, the functions that start
+            # a virtual pipeline stage's gather early.
             order = saved.get("gathered_chunks", ())
             if len(order) == len(self.chunks):
                 self._config.param_sync_func = [self.chunks[i].start_param_sync for i in order]

@@ -1,7 +1,8 @@
 """Open a run when the script enters its outermost training loop.
 
-This finds the model and the optimizer among the loop's variables, takes the run folder for this
-training, and starts a `LoopRun`, which restores the newest snapshot if there is one.
+`hooks.loop` calls `open_run` then. It finds the model and the optimizer among the loop's variables,
+takes the run folder for this training, and starts a `LoopRun`, which restores the newest snapshot
+if there is one.
 """
 
 from __future__ import annotations
@@ -58,14 +59,15 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         return None
     root = Level(site, frame, ordinal=0, updates_before=0)
     selected = configure(None, None, Options()).variables
-    # The search inspects the script's arbitrary objects. An error in it must not end a job that
-    # would have run without unbroken (invariant I23 in docs/architecture.md). If a run exists, its
-    # steps would be lost, so the launcher decides.
     coming = nearest_training()
     assert coming is not None, "the hooks check the attachment"
     directory = coming.directory
+    # After repeated errors of unbroken, the launcher may have turned this training's snapshots off.
     if is_plain(directory) and not fits_libraries(directory):
         return None
+    # The search inspects the script's arbitrary objects. An error in it must not end a job that
+    # would have run without unbroken (invariant I23 in docs/architecture.md). But if a run exists,
+    # going on without it would lose its steps, so the error is raised, and the launcher decides.
     found = OptionalPart(
         f"the protection of the loop at {site.place}", is_own=lambda _: not has_run(directory)
     ).call(lambda: _find_objects(root, selected, bindings))

@@ -96,7 +96,7 @@ class Pass:
         loaders = self._loaders
         if self._tracker.is_dropped and self._batches is not None:
             if self._replay is not None:
-                self._replay.streams.read()  # see `_SharedRngState`
+                self._replay.streams.read()  # refreshes `loader_tracker._SharedRngState`
             return unmetered_next(self._batches)
         was_fetching = loaders.is_fetching
         loaders.is_fetching = True
@@ -117,10 +117,13 @@ class Pass:
         return batch if loaders.active_cursors else loaded(batch)
 
     def become_kept_pass(self, saved: Mapping[str, Any]) -> None:
-        """Stand in for the loader's kept pass of the snapshot. The next fetch reopens it."""
+        """Stand in for the endless pass that the loader held in an attribute at the snapshot.
+
+        The next fetch reopens that pass at its saved position. See `LoaderTracker`.
+        """
         self._fetched = saved["fetched"]
-        # Until then it does not count as open, or a new pass would be taken for an evaluation in
-        # the middle of this one.
+        # Until that fetch, this pass does not count as open. Otherwise a new pass would be taken
+        # for an evaluation in the middle of this one.
         self.has_ended = True
         self._tracker.adopt(self)
 
@@ -148,7 +151,7 @@ class Pass:
         if self._batches is None:
             self._batches = late_iter(tracker.loader, tracker.settings)
         if self._replay is not None:
-            # Refresh the shared state. See `_SharedRngState`.
+            # Refresh the random state that the loader writes back. See `_SharedRngState`.
             self._replay.streams.read()
         is_tracked = tracker.newest_pass() is self and not self._is_replayed
         batch = unmetered_next(self._batches, _END)
@@ -200,8 +203,8 @@ class Pass:
         # endless pass.
         if not self._fetched:
             return 0 < remaining <= total
-        # The script's set-up has begun this pass. An earlier pass that has run out has the same
-        # numbers.
+        # The script's set-up has already fetched from this pass. An earlier pass that has run out
+        # would give the same sum, so the last condition rules it out.
         return (
             remaining > 0
             and self._fetched + remaining == total

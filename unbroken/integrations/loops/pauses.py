@@ -102,9 +102,10 @@ def stop_variables(site: Site) -> set[str]:
 def reasons_to_return(
     source: Source, code: CodeType
 ) -> tuple[list[ast.expr], list[ast.expr | None]]:
-    """Return the conditions under which a function returns a true value: the pauses, and the rest.
+    """Return the conditions under which a function such as `should_stop` returns a true value.
 
-    None stands for a reason that the source does not show.
+    The first list has those that are pauses, and the second the others. In the second, None stands
+    for a reason that the source does not show.
     """
     pauses: list[ast.expr] = []
     ends: list[ast.expr | None] = []
@@ -144,7 +145,10 @@ def _reasons(
 
 
 def _changes_state_beside(statement: ast.AST, scope: Scope) -> bool:
-    """Return True if the statement's `if` has an assignment, after which its test may be false."""
+    """Return True if the `if` around this statement also does more, such as assign a variable.
+
+    `exit_causes` evaluates the `if`'s test again later, when it may then give another result.
+    """
     return any(
         not isinstance(one, ast.Expr | ast.Return) and one is not statement
         for node in own_nodes(scope)

@@ -68,7 +68,8 @@ class SavedLevel(msgspec.Struct):
     Attributes:
         key: The loop's `Site.key`.
         cursor: The index of a `for` statement's cursor in `Position.cursors`.
-        top: None for the innermost level, which uses `Position.now`.
+        top: The variables at the start of this loop's current iteration. It is None for the
+            innermost level, which uses `Position.now`.
     """
 
     key: str
@@ -92,7 +93,7 @@ class Position(msgspec.Struct):
         loaders: A packed dict, with the `LoaderTracker.state` of each loader that no cursor is
             reading, by `LoaderTracker.key`.
         lost: The paths of the objects that may have changed but could not be saved.
-        lost_data: Those of them that are known to be data which the training has changed.
+        lost_data: The paths in `lost` that are known to be data which the training has changed.
         version: Version 1 has no position for a loader with `state_dict`, or for a pass that a
             loader's constructor has begun.
     """
@@ -155,6 +156,7 @@ def position_of(
     others = [tracker for tracker in LOADERS.trackers.values() if tracker not in owned]
     loaders = {}
     for tracker in others:
+        # A restart's constructor begins the same endless pass, so an unread one is not saved.
         is_as_constructed = tracker.keeps_pass and not tracker.fetched and tracker.kept_pass is None
         if tracker.key and not is_as_constructed:
             loaders[tracker.key] = tracker.state()
@@ -249,7 +251,7 @@ class Resume:
     def prepare_level(self, depth: int, level: Level, *, replays: bool = True) -> None:
         """Give a level its saved start and count. Call before the loop's iterable is evaluated.
 
-        Unless it `replays`, the loop begins with its first item.
+        If `replays` is False, the saved count is ignored, and the loop begins with its first item.
         """
         saved = self.position.levels[depth]
         level.first = saved.first

@@ -87,6 +87,8 @@ def explains_mismatch(positions: list[LoaderPosition | None], reach: int) -> boo
     if len(measured) < len(positions) or len({rank.length for rank in measured}) > 1:
         return False
     behind, ahead = min(measured), max(measured)
+    # The batches left in the epoch of `behind`, such as 5 after 195 batches in epochs of 100.
+    # The foremost rank's epoch ends `lead` batches sooner, and that end must be within `reach`.
     until_end = -behind.batches % behind.length
     lead = ahead.batches - behind.batches
     return 0 < lead <= MAX_LEAD and until_end <= lead + reach

@@ -69,7 +69,8 @@ class Restorer(InitialEntriesDecoder):
         kept: The names of the variables and attributes that keep this process's value, such as a
             flag that makes the loop pause.
         missing: The paths of what could not be restored.
-        audited: What has become of the changes beyond the limits of the walk.
+        audited: The paths that were lost or are in doubt among the objects without a path of their
+            own, such as the items of a long list. See `state.discovery.audit`.
     """
 
     graph: LoopGraph

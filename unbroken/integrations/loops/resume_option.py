@@ -1,4 +1,8 @@
-"""Find the option with which a program resumes from its own checkpoint, for a remedy."""
+"""Find the option, such as `--resume`, with which a script loads a checkpoint that it has written.
+
+If a run under `--loops` cannot be resumed, `worker.plain_command` suggests a command that continues
+from the script's own checkpoint instead. It adds this option to that command.
+"""
 
 from __future__ import annotations
 

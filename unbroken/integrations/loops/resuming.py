@@ -1,7 +1,11 @@
 """Lead a restarted script back to the iteration in which its snapshot was taken.
 
-For a snapshot at batch 40 of epoch 3, the outer loop skips three epochs, the script runs the top of
-that epoch again, and the inner loop skips 40 batches. Then the variables are restored.
+For a snapshot at batch 40 of epoch 3, the outer loop skips three epochs, the script runs the start
+of that epoch (its *top*) again, and the inner loop skips 40 batches. Then the variables are
+restored. Each running loop is a *level*.
+
+`position.Resume` does the skipping and restoring. `LoopResumer` drives it for `LoopRun`, checks
+that the snapshot fits this script, and reports what could not be restored.
 """
 
 from __future__ import annotations
@@ -106,7 +110,10 @@ class LoopResumer:
         self.resume = Resume(graph, saved["position"], saved["tensors"], loop.streams.device)
 
     def begin(self) -> None:
-        """Prepare for the code that runs again. Raises Refused in another outermost loop."""
+        """Prepare for the script's code that runs again on the way to the saved position.
+
+        Raises `Refused` if the snapshot was taken in another outermost loop.
+        """
         self._loop.restore_errors.at_work = whole_run(self._directory)
         REPEATING.set()
         if self._loop.completed:
@@ -117,7 +124,11 @@ class LoopResumer:
             raise self.not_reached_error()
 
     def prepare_level(self, level: Level) -> None:
-        """Give a level its saved position, unless the launcher has given up its data's replay."""
+        """Give a level its saved position. Call before the loop's iterable is evaluated.
+
+        If skipping its batches has failed repeatedly, the launcher has turned that off, and the
+        loop begins with its first batch.
+        """
         depth, errors = len(self._levels) - 1, self._loop.restore_errors
         data = StepDown("data", f"the data of the loop at {level.site.place}")
         num_items = self.resume.items_to_replay(depth)
@@ -164,9 +175,9 @@ class LoopResumer:
             LOADERS.take_step_batches()
 
     def move_to_saved_iteration(self, level: Level) -> bool:
-        """Returns True if the snapshot was taken in this level.
+        """Skip the level's finished iterations. Return True if the snapshot was taken in it.
 
-        Otherwise it restores the variables of that iteration's top.
+        For an outer level, it also restores the variables from the start of the saved iteration.
         """
         depth = len(self._levels) - 1
         # The level is at a second iteration, so the saved one has ended without entering the saved
@@ -183,7 +194,7 @@ class LoopResumer:
         return False
 
     def finish(self, live: Names) -> None:
-        """Restore variables, loaders and gradients, and report any loss."""
+        """Restore variables, loaders and gradients, and report what could not be restored."""
         self.resume.restore_snapshot(Stack(self._levels, live))
         findings = self._loop.state.findings
         if iterators := ", ".join(f"`{text}`" for text in self.resume.short_cuts):
@@ -203,9 +214,12 @@ class LoopResumer:
         doubtful = set(filterfalse(leaves, unrestored)) - lost
         self._variables.setup_check.report_lost(sorted(lost | doubtful), is_silent=True)
         if lost:
+            # The job may go back to an older checkpoint that `is_whole`, but only if this snapshot
+            # lacks the values, and not if their restore has given other ones.
             finding = Finding.lost(NOT_RESTORED.format(abbreviate(sorted(lost))), LEAVE_IT)
             findings.add(finding, lacks_loss=is_whole if lost.isdisjoint(differing) else None)
-        if doubtful:  # live things, which the comparison of a repeated step decides on
+        # These objects, such as a queue, may not matter. The comparison of a repeated step decides.
+        if doubtful:
             findings.add(Finding.suspected(NOT_RESTORED.format(abbreviate(sorted(doubtful)))))
         findings.add(LOADERS.mismatch, lacks_loss=is_initial)
 

@@ -65,8 +65,7 @@ def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
 
 
 class _Rewriter(ast.NodeTransformer):
-    """Inserts the hooks into one file's syntax tree, at the places that the analysis of `source`
-    has found.
+    """Inserts the hooks into one file's syntax tree, at the places that `source` has found.
 
     The analysis has its own copy of the tree, so nodes are matched by their place in the text.
     """
@@ -128,7 +127,7 @@ class _Rewriter(ast.NodeTransformer):
         return self._wrap_in_context(node, node.test)
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
-        """Hook a call of `iter` whose result the script keeps, and copy that of `locals`."""
+        """Hook a call of `iter` whose result the script keeps, and copy a kept `locals()`."""
         if _span(node) in self._kept_locals:
             method = ast.copy_location(ast.Attribute(node, "copy", ast.Load()), node)
             return ast.copy_location(ast.Call(method, [], []), node)

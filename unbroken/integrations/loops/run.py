@@ -302,6 +302,7 @@ class LoopRun(Adapter):
             level.remade = {id(value): value for value in unsaved.values()}
             for enclosing in self._levels[:-1]:
                 enclosing.drop_overwritten(level)
+            # Leave out a variable that still has an unsavable value from an earlier iteration.
             level.assigned = {
                 name
                 for one in variables
@@ -338,7 +339,7 @@ class LoopRun(Adapter):
         """Return the iterator for the innermost level's `for` statement, given its iterable."""
         level = self._levels[-1]
         assert level.cursor is not None
-        # The iterable has been evaluated. See `_prepare_level`.
+        # `_prepare_level` made the cursor active only while the iterable was being evaluated.
         LOADERS.active_cursors.remove(level.cursor)
         # The iterable may be a generator that trains. If the snapshot has a goal for this cursor,
         # it is from a release that read such a generator again, and must be resumed in that way.
@@ -365,7 +366,7 @@ class LoopRun(Adapter):
 
     @guarded
     def _attach_factory(self, cursor: Cursor, node: ast.expr) -> None:
-        """Let a restart rebuild the cursor's iterator from `node`. See `iterator_factory`."""
+        """Let a restart evaluate `node` again instead of a long replay. See `iterator_factory`."""
         cursor.factory = factory_of(node, self._levels[0].frame)
         # The factory refers to the frame, whose variables must be freed when its function returns.
         self.exits.callback(setattr, cursor, "factory", None)
@@ -384,6 +385,7 @@ class LoopRun(Adapter):
             return False
         if self._pending_resume is not None:
             self._continue_resume(self._pending_resume, level)
+        # A step ends here only if it has made an update since this loop was entered.
         elif (
             self._updates.count() > max(self._updates.at_step_end, level.updates_before)
             and not self._updates.is_paused
@@ -422,7 +424,10 @@ class LoopRun(Adapter):
 
     @guarded
     def raised_flag(self, frame: FrameType, place: tuple[int, int]) -> None:
-        """Note why a flag that leaves a loop is true. The training's end overrides a pause."""
+        """Note which operand has made a stop variable true, as in `done = is_last or is_late()`.
+
+        `place` is the operand's line and column. The training's end overrides a pause.
+        """
         for level in self._levels:
             if level.frame is frame and (cause := level.site.causes.get(place)):
                 if why_true(level.site, cause.condition, frame) == "pause":
@@ -582,6 +587,7 @@ class LoopRun(Adapter):
         restart may compare.
         """
         if not self.own_loop.needs_state_digest:
+            # The three unknown parts stand for the results of `StateDigests.compute`.
             return PartedDigest.of([text_digest(batches), *3 * [UNKNOWN_PART]])
         assert self._live_names is not None
         loop = self.own_loop

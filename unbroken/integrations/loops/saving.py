@@ -8,7 +8,7 @@ adds the following to the nodes of `state.discovery.encoder`:
     ["cursor", index, count, path, origin]    an iterator, from which `count` items were taken
     ["data", class name, path, attributes]    a loader, dataset or sampler that the loop has built
     ["collator", name]                        one of torch's default collate functions
-    ["dropped", path]                         see `Capture.drop_replaced_iterators`
+    ["dropped", path]                         an unsaved attribute of an iterator that was replaced
 
 A change to one of the set-up's objects is one of these:
 
@@ -83,7 +83,8 @@ class Capture:
     Attributes:
         data: The part that is stored. "frames" has the variables of each frame, and "changes" the
             changes to the set-up's objects. "states" has the states of random generators, input
-            files and buffers. For "has_container_attributes", see `Decoder`.
+            files and buffers. "has_container_attributes" tells it from an older snapshot, which
+            lacks the attributes of dict and list subclasses.
         tensors, cursors: The tensors and cursors that `data` refers to by index.
         unsaved: The objects that cannot be saved, by path. `data` has only their class.
         referenced: The paths of the set-up's objects that `data` refers to.
@@ -92,7 +93,7 @@ class Capture:
             restart can restore one only if the script has bound it again by then.
         iterators: The instances of the script's own iterator classes, by id.
         variable_parts: The unsaved parts of each variable of the innermost frame.
-        too_deep: See `Encoder`.
+        too_deep: The paths in `unsaved` that are left out only because they are nested too deeply.
     """
 
     data: dict[str, Any] = field(default_factory=dict)
@@ -112,7 +113,11 @@ class Capture:
         return path in self.too_deep or kind_of(self.unsaved.get(path)) is Kind.OPTIMIZER
 
     def drop_unsaved(self, names: Set[str], held_ids: Container[int]) -> None:
-        """Mark the unsaved parts of these variables as harmless, except those in `held_ids`."""
+        """Stop counting the unsaved parts of these variables as lost, except those in `held_ids`.
+
+        Each becomes the node `["keep", class name, True]`, whose True means that a restart may
+        lack the object. See `Level.drop_overwritten` for a case.
+        """
         for name in names & self.variable_parts.keys():
             for node, path in self.variable_parts[name]:
                 if path in self.unsaved and id(self.unsaved[path]) not in held_ids:

@@ -118,7 +118,9 @@ class SetupCheck:
     def compare(
         self, rank_state: Mapping[str, Any], step: int, *, is_resplit: bool
     ) -> Finding | None:
-        """Return the finding about edited files and changed integers, which may not matter.
+        """Return a finding that names the edited files and changed integers, or None without any.
+
+        The finding is only a suspicion, because such a change may not affect the training.
 
         `rank_state` is from the snapshot at `step`. `is_resplit` says that the number of ranks or
         the batch size has changed.
@@ -133,7 +135,7 @@ class SetupCheck:
             for name, value in before.numbers.items()
             if self._record.numbers.get(name, value) != value
         ]
-        # Integers such as the steps per epoch are then expected to change.
+        # With other ranks or another batch size, integers such as the steps per epoch may change.
         if is_resplit:
             changed = []
         if not edited and not changed:
@@ -141,9 +143,9 @@ class SetupCheck:
         return Finding.suspected(f"{abbreviate([*edited, *changed])} has changed since step {step}")
 
     def note_unwatched(self, paths: Sequence[str]) -> None:
-        """Name objects such as a queue or a connection, instead of warning of them.
+        """Log a note, instead of a warning, for unsaved objects of the set-up such as a queue.
 
-        Only their type speaks against them. Nothing shows that the training reads or changes them.
+        Their type cannot be saved, but nothing shows that the training reads or changes them.
         """
         new = [path for path in paths if path not in self._reported]
         self.report_lost(new, is_silent=True)

@@ -5,9 +5,10 @@
         from trainer import Trainer     # only this file shows that the script's loop trains
         return Trainer(), batches
 
-A restart can skip batches only in a pass that was tracked from its start. Any other iterator gets
-its cursor when the run is opened, and a restart loads all of its batches again. A run that was
-stored in that form keeps it.
+A restart can skip batches without loading them only if they were counted from `iter(loader)` on. So
+`hooks.iterator_in_setup` calls `track` there. Any other iterator is wrapped in a `Cursor` only when
+the run is opened, and a restart loads all of its batches again. A run from before
+`FIRST_LOOP_VERSION` has stored its iterators in that second form, so it keeps that form.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ def should_track(iterable: Any) -> bool:
 
 
 def track(iterable: Any) -> Any:
-    """Return a cursor over the loader."""
+    """Return a cursor over the loader. If a trainer starts instead of a loop, the tracking ends."""
     if _release_loaders not in before_training:
         before_training.append(_release_loaders)
     return iterate(iterable)
 
 
 def keep_tracking() -> None:
-    """Call before the script's own loop begins its training."""
+    """Keep the tracking that `track` has begun. Call before the script's own loop opens its run."""
     if _release_loaders in before_training:
         before_training.remove(_release_loaders)
 

@@ -1,4 +1,4 @@
-"""Find the training loops in source code.
+"""Find the training loops in a user's source code, and the other places that need a hook.
 
 A *site* is a `for` or `while` statement that may be a training loop. It is one if it reaches both a
 backward pass and an optimizer step, directly or through functions of the user's project:
@@ -18,6 +18,14 @@ decides from all the files that have been imported by then.
 Calls are resolved by name alone, and no code is run. So all ranks reach the same decision before
 the first iteration, when the run must be opened, and a restart can skip iterations without
 computing any.
+
+The analysis also finds the following. `rewrite` inserts a hook for each but the last:
+
+    Site.exits, Site.causes     the conditions that leave a loop, to tell a time limit from the end
+    Site.assignments_of_loss    where a loop computes its loss, which the journal records
+    Site.other_loss             the same, if the loss is not in a variable named `loss`
+    Source.iterators            the statements such as `it = iter(loader)`, whose items are counted
+    Source.digest               a hash of the file, by which a restart notices an edit
 """
 
 from __future__ import annotations
@@ -113,12 +121,16 @@ class ExitCondition(NamedTuple):
 
     @property
     def is_converted(self) -> bool:
-        """Whether the flag is read as in `done.item()`, so that it may be a reduced tensor."""
+        """Whether the flag is read as in `done.item()`, so that it may be an all-reduced tensor."""
         return any(isinstance(node, ast.Call) for node in ast.walk(self.condition))
 
 
 class Cause(NamedTuple):
-    """One of several conditions that raise the flag of an `ExitCondition`."""
+    """A condition that can make a loop's stop variable, its `flag`, true.
+
+    In `while not done:` with `done = step == last or is_late()` in its body, the flag is "done".
+    It has two causes, whose conditions are `step == last` and `is_late()`.
+    """
 
     flag: str
     condition: ast.expr
@@ -174,10 +186,14 @@ class Site:
     def has_inner(self) -> bool:
         """Whether another training loop may run inside this one."""
         reached = list(reached_by(self.summary, SOURCES.values()))
-        # `is_training` ignores such calls, because it decides which loop owns a stored run.
+        # Follow a call such as `executor.train(model, loader)`, or the batch loop in that method
+        # would be missed, and a whole epoch would count as one step. `is_training` ignores such
+        # calls, because it decides which loop opens the run, and a stored run needs the same loop.
         if any(summary.calls_train for summary in reached):
             reached += reached_by(CodeSummary(names={".train"}), SOURCES.values())
         inner = (site for summary in reached for site in summary.sites)
+        # A generator's loop counts only for a loop that is in a generator too, as with
+        # `yield from`. If a `for` statement reads the generator, `LoopRun.over` notices that.
         return any(
             site is not self
             and site.is_training
@@ -211,10 +227,11 @@ class Site:
 
     @functools.cached_property
     def causes(self) -> dict[tuple[int, int], Cause]:
-        """What raises the flags that stand for several conditions, by line and column.
+        """The conditions that set this loop's stop variables, by their line and column.
 
-        In `done = step == last or is_late()`, only the operand that was true tells the end from a
-        pause.
+        After `done = step == last or is_late()`, `if done: break` may be the end of the training,
+        or a pause that the next launch continues from. So each operand gets a hook, which reports
+        whether it was the true one.
         """
         found: dict[tuple[int, int], Cause] = {}
         for flag in {one.flag for one in self.exits} - {""}:
@@ -225,6 +242,8 @@ class Site:
                 for operand in alternatives(test)
                 if not isinstance(operand, ast.Constant) and getattr(operand, "id", "") != flag
             ]
+            # With a single condition, `pauses` can judge the flag from the source. A call is the
+            # exception, because `done = should_stop()` may hide several conditions.
             if len(conditions) > 1 or any(isinstance(one, ast.Call) for one in conditions):
                 found |= {(one.lineno, one.col_offset): Cause(flag, one) for one in conditions}
         return found
@@ -504,7 +523,10 @@ def sources_with(pattern: str) -> list[Source]:
 
 @functools.lru_cache(maxsize=1024)
 def _sources_with(pattern: str, sources: tuple[Source, ...]) -> list[Source]:
-    """The cache behind `sources_with`. `pauses` asks for the same patterns thousands of times."""
+    """Search these files, and cache the result. A newly compiled file changes the cache key.
+
+    The module `pauses` searches for the same variable and function names thousands of times.
+    """
     search = re.compile(pattern.encode()).search
     return [source for source in sources if search(source.text)]
 
@@ -556,7 +578,10 @@ def last_name(node: ast.AST) -> str:
 
 
 def unconverted(node: ast.expr) -> ast.expr:
-    """Return `x` for an expression that is as true, such as `tensor([int(x)]).item() > 0`."""
+    """Strip the conversions that keep a truth value: return `x` for `tensor([int(x)]).item() > 0`.
+
+    A script wraps its stop flag in this way to all-reduce it. Other expressions are returned as is.
+    """
     match node:
         case (
             ast.Call(ast.Name("bool" | "int" | "float") | ast.Attribute(attr="tensor"), [inner])
@@ -740,11 +765,16 @@ def _first_line(function: Function) -> int:
 
 
 def _kept_iterators(scope: Scope) -> Iterator[tuple[ast.expr, str]]:
-    """Yield each call of `iter` whose result a scope keeps or returns, and the name of its hook."""
+    """Yield each call of `iter` whose result a scope keeps or returns, and the name of its hook.
+
+    The name is that of a function in `hooks`, which may wrap the iterator to count its items.
+    """
     for value in _kept_values(scope):
         for call in filter(_is_iter_call, _possible_values(value)):
+            # The call is the whole value in `it = iter(a)`, and a part in `it = it or iter(a)`.
             yield call, "iterator" if call is value else "iterator_in_loop"
-    # The result of `__iter__` belongs to the call of `iter` or the `for` statement that wants it.
+    # `return iter(a)` in a method `__iter__` gets no hook. Its result goes to the `iter` call or
+    # the `for` statement that has invoked the method, and is counted there.
     for node in own_nodes(scope) if getattr(scope, "name", "") != "__iter__" else ():
         if isinstance(node, ast.Return | ast.AnnAssign) and node.value is not None:
             for call in filter(_is_iter_call, _possible_values(node.value)):

@@ -120,11 +120,11 @@ class StepSkipper:
     """Knows how many iterations a step takes, such as 4 with accumulation, and skips that many.
 
     Args:
-        on_step: Is told of each step of an optimizer that is turned off.
+        on_step: Is called instead of `optimizer.step()` while the optimizers are turned off.
 
     Attributes:
         iterations_in_step: How many iterations of the innermost loop the current step has begun.
-        iterations_per_step: How many the last step took.
+        iterations_per_step: How many iterations the last step took.
     """
 
     def __init__(self, trained: TrainedObjects, on_step: Callable[[Optimizer], None]) -> None:

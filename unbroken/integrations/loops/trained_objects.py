@@ -3,7 +3,7 @@
 A script does not say which of its modules is the model. So the search starts from the optimizers:
 the models are the fewest modules that hold the optimized parameters. Any other module, such as an
 EMA copy or a frozen teacher, is *untrained state*. It goes to `training.own_loops.held`, which
-saves it only if it changes. The same holds for tensors outside of modules.
+saves it only if it changes. The same holds for *loose tensors*, those outside of modules.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class TrainedObjects:
         parameters: The parameters of all `optimizers`.
         wrappers: The DDP wrappers.
         scaler, other_scalers: The first enabled `GradScaler`, and any further ones.
-        num_shares: Into how many shares `state_tensors` divides the tensors.
+        num_shares: Into how many subsets `state_tensors` divides the tensors. A step hashes one.
     """
 
     def __init__(
@@ -111,7 +111,8 @@ class TrainedObjects:
             for optimizer in optimizers.values()
             for member in members(optimizer).values()
         }
-        # Fabric steps an engine's optimizer itself, so that `global_steps` stays 0.
+        # Fabric calls a DeepSpeed engine's optimizer directly, so the engine's `global_steps` stays
+        # 0. The calls of that optimizer must therefore count as updates too.
         self._optimizer_ids |= {
             id(layer)
             for engine in self.engines
@@ -146,9 +147,9 @@ class TrainedObjects:
         return [*self.optimizers.values(), *inner]
 
     def engine_steps(self) -> int:
-        """Return the number of steps that DeepSpeed and Megatron-Core have counted.
+        """Return the sum of `global_steps` of the DeepSpeed engines and of Megatron-Core.
 
-        It includes the steps with an overflow, in which no torch optimizer steps.
+        It includes the updates that an overflow has cancelled, which call no torch optimizer.
         """
         count = 0 if self.megatron is None else self.megatron.global_steps
         for engine in self.engines:

@@ -1,4 +1,9 @@
-"""Count a loop's optimizer steps, from which `LoopRun` infers where its steps end."""
+"""Count the calls of `optimizer.step()`, from which `LoopRun` infers where training steps end.
+
+Here an *update* is one such call, and a *step* is a training step, as the journal numbers them. A
+step ends when a loop begins its next iteration after at least one update. For example, a GAN's
+iteration makes two updates, which belong to one step.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +15,16 @@ from unbroken.integrations.loops.trained_objects import TrainedObjects
 
 
 class LoopUpdates:
-    """The updates of one training. A GAN's iteration makes two, which belong to one step.
+    """The updates of one training. `LoopRun` installs `stepped` as a hook of all optimizers.
 
     Attributes:
-        at_step_end: The `count` when the previous step ended.
-        stepped_ids: The optimizers that have stepped in the current step.
-        learning_rate: That of the first of them.
-        paused_by: The condition that has last left a loop for a pause, such as a time limit.
+        at_step_end: The value of `count()` when the previous step ended. `LoopRun` sets it then,
+            and when the training begins. A larger count means that this step has made an update.
+        stepped_ids: The ids of the optimizers that have made an update in this step. A snapshot
+            saves the other optimizers' gradients. `LoopRun` clears it when the next step begins.
+        learning_rate: The rate of the step's first update, or None if the rate is not a float.
+        paused_by: The text of the last condition that left a loop for a pause, as a time limit
+            does. After a pause, the run is unfinished, and the next launch continues it.
     """
 
     def __init__(self, trained: TrainedObjects) -> None:
@@ -28,7 +36,7 @@ class LoopUpdates:
         self._at_pause = -1
 
     def stepped(self, optimizer: Optimizer, *_: Any) -> None:
-        """Count an optimizer's step as an update, if it trains the model, and note its rate."""
+        """Count a call of `optimizer.step()` if it trains the model, and note the learning rate."""
         if self._trained.is_update(optimizer):
             if not self.stepped_ids:
                 rate = optimizer.param_groups[0].get("lr")
@@ -38,7 +46,12 @@ class LoopUpdates:
             self.stepped_ids.add(id(optimizer))
 
     def count(self) -> int:
-        """Return a count that grows with each optimizer step. Only its changes have a meaning."""
+        """Return a number that grows with each update. Only its changes have a meaning.
+
+        It includes `engine_steps`, the counters that DeepSpeed and Megatron-Core keep themselves.
+        Those also advance after a gradient overflow, when no torch optimizer is called. An
+        ordinary update of such an engine may therefore count more than once.
+        """
         return self._num_steps + self._trained.engine_steps()
 
     def pause(self, cause: str) -> None:
@@ -47,8 +60,8 @@ class LoopUpdates:
 
     @property
     def is_paused(self) -> bool:
-        """True if the loop has paused, and no optimizer step has followed.
+        """True if the loop has paused, and no update has followed.
 
-        A later step shows that the exit has only cut one epoch short.
+        A later update shows that the exit has only cut one epoch short.
         """
         return self.count() == self._at_pause

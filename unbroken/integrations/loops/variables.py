@@ -1,4 +1,8 @@
-"""The variables of the running loops, such as `epoch` and `best_loss`, as a snapshot's part."""
+"""Put the variables of the running loops, such as `epoch` and `best_loss`, into a snapshot.
+
+`LoopRun` calls `state` at each snapshot, `digests` after a step that a restart may compare, and
+`remember_top` at the start of each iteration of an outer loop, such as an epoch.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,11 @@ from unbroken.training.recomputed import PartedDigest
 from unbroken.worker.attach.wrapping import process_rank
 
 _TOP_AUDIT_S = 0.002
-"""See `Audit.scan`. Unlike snapshots, the iterations of an outer loop cannot be made rarer."""
+"""The time limit for searching a long, so far unchanged container at the start of each epoch.
+
+A slower one is searched only now and then (see `Audit.scan`). The limit is far below a snapshot's,
+because snapshots can be made rarer, and the iterations of an outer loop cannot.
+"""
 
 
 class LoopVariables:
