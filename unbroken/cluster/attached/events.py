@@ -1,6 +1,7 @@
-"""What happens to an attached command, and what its launcher can do about it.
+"""The events that `rules.advance` takes, and the actions that it returns to `pool/command.py`.
 
-A `pid` without another name is that of a program's placeholder.
+`state.py` defines the terms. A field named `pid` is that of a program's placeholder, except in
+`Said`, where it is the sender's.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class ProgramStarted(_Record, frozen=True):
 
 
 class RankStarted(_Record, frozen=True):
-    """This program, or the command for 0, has started one of several ranks by itself."""
+    """A program has started one of several ranks by itself. A `pid` of 0 stands for the command."""
 
     pid: int
 
@@ -63,7 +64,7 @@ class PlaceholderDied(_Record, frozen=True):
 
 
 class MemberExited(_Record, frozen=True):
-    """A member is gone. `code` is what it has announced, or else that of a kill."""
+    """A member has exited. `code` is the exit code that it has announced, or else SIGKILL's."""
 
     member: int
     code: int = -signal.SIGKILL
@@ -193,7 +194,7 @@ class RestartProgram(_Record, frozen=True):
 
 
 class ReleaseProgram(_Record, frozen=True):
-    """Let a placeholder end as its program has. `is_trainer` is false of a tool."""
+    """Let a placeholder end as its program has. `is_trainer` is False in `Phase.TOOL`."""
 
     pid: int
     ending: Ending

@@ -1,4 +1,4 @@
-"""The one owner of a launcher's `State`."""
+"""Holds a launcher's `State`, and runs the pure `rules.advance` on it under a lock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Update the state with what a process has said. These pure functions make no decision."""
+"""Record in the `State` what a process has said. These pure functions decide nothing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def with_runs(state: State, **changes: Any) -> State:
 
 
 def with_program(state: State, pid: int, **changes: Any) -> State:
-    """Change a program. A message may come from the command itself, or after its program's end."""
+    """Change a program, if it is known. The sender may be the command, or a program that ended."""
     programs = state.command.programs
     if pid not in programs:
         return state

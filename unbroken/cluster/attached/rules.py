@@ -138,6 +138,7 @@ def _program_exited(state: State, exited: ev.ProgramExited) -> Step:
             ending = Ending.KILLED_PREPARATION
             state = with_command(state, has_killed_preparation=True)
     if program.phase is Phase.TRAINING and state.stops and not state.is_stopping:
+        # The training has stopped on a signal that this launcher has not got.
         *others, (_, name) = state.stops.items()
         if not exited.is_wanted:  # the code after a training is meant for a finished one
             state, killing = _abort(replace(state, stops=dict([*others, (state.attempt, name)])), 0)
@@ -153,6 +154,7 @@ def _program_exited(state: State, exited: ev.ProgramExited) -> Step:
 
 
 def _is_restarted(state: State, exited: ev.ProgramExited) -> bool:
+    """Whether a program that has ended starts again. Otherwise its parent gets the exit code."""
     command, code = state.command, exited.code
     program = command.programs[exited.pid]
     roles = {one.role for one in command.members.values() if one.placeholder == exited.pid}
@@ -162,7 +164,7 @@ def _is_restarted(state: State, exited: ev.ProgramExited) -> bool:
     if _has_lost_launcher(command, exited.pid):
         return True
     if "launcher" in roles and command.outcomes and code >= 0:
-        return False  # it has made its own restarts
+        return False  # the inner launcher has made its own restarts
     if roles and state.pause:
         return True
     if exited.is_wanted:
@@ -172,7 +174,7 @@ def _is_restarted(state: State, exited: ev.ProgramExited) -> bool:
     if code in (0, -signal.SIGPIPE):
         return False
 
-    # Its code is that of the rank that was killed, or of one that it has ended then.
+    # A program that starts ranks passes on the code of a killed rank, or of one that it then ended.
     has_lost_rank = program.has_ranks and code > 128
     if roles:
         return code < 0 or has_lost_rank or is_training or exited.has_error
@@ -238,7 +240,7 @@ def _member_exited(state: State, exited: ev.MemberExited) -> Step:
 
 
 def _has_unheld_launcher(state: State) -> bool:
-    """Whether a launcher has died without a report, below a shell that no placeholder holds up."""
+    """Whether an inner launcher has died without a report, and has no placeholder to restart it."""
     command = state.command
     if state.is_stopping or command.pid in command.members:
         return False
@@ -372,6 +374,7 @@ def _stop_round(state: State) -> Step:
 
 
 def _give_up(state: State) -> State:
+    """Mark the failed programs, so that the next round gives their parents the exit codes."""
     command = state.command
     failed = {pid: codes for pid in command.held if (codes := command.programs[pid].codes)}
     # The plain command has no refusals, so the script is not prepared for one.
@@ -389,7 +392,7 @@ def _give_up(state: State) -> State:
 def _begin_round(state: State, began: ev.RoundBegan) -> Step:
     command = state.command
     is_holding = command.round is Round.HOLDING
-    if command.round is Round.RUNNING:  # it has waited for its job to form
+    if command.round is Round.RUNNING:  # the command has waited for its job (`given_ranks.py`)
         return state, []
     if is_holding and command.is_running and not began.is_remounted:
         return _continue_command(state)

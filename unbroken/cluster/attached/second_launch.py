@@ -1,7 +1,8 @@
 """Refuse a second launch of a running job before its command can change a file.
 
-Further nodes and spares start the same command while their job runs. So this is possible only once
-the first launch is known to have one node. Other jobs are refused when they open the run.
+A user may start `unbroken run --attach runs/x` twice by mistake. But further nodes and spares also
+start the same command while their job runs, so this check applies only once the first launch is
+known to have one node. Other second launches are refused when they open the run.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ RUNNING = "{directory}: {who} is writing this run: stop it, or choose another fo
 
 
 class LaunchLock(contextlib.ExitStack):
-    """Says on this host that a job of one node uses a run folder.
+    """A lock on this host, which says that a job of one node uses a run folder.
 
-    The run's lease cannot: it is free during a set-up, and an agent holds it after its launcher.
+    The run's lease cannot say that: it is free during a set-up, and an agent still holds it after
+    its launcher has exited.
     """
 
     def __init__(self, directory: str) -> None:
@@ -58,7 +60,10 @@ def _remove(path: str) -> None:
 
 
 def refuse_on_this_host(directory: str, clock: Clock) -> None:
-    """Raise Fenced if a launch on this host has the folder. Another may only be looking too."""
+    """Raise Fenced if a launch on this host has the folder.
+
+    It tries several times, because another launch may hold the lock only for this same check.
+    """
     for _ in range(4):
         with LaunchLock(directory) as lock:
             if lock.take():

@@ -1,7 +1,8 @@
 """Restore a command's runs from their copies before it starts, if the run folder is lost.
 
-The set-up needs the launch record, and a sweep needs its runs to tell its trainings apart. The
-agent would fetch a run only after both.
+This happens when a job moves to a second site, which has only the copy. The agent would fetch a
+run too late: the script's set-up needs the launch record, and a sweep needs its runs to tell its
+trainings apart.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class _Busy(Exception):
 
 
 class _Folder:
-    """A `fetch.Folder`, whose lease is held only during the download."""
+    """A run folder as `restore_from_copy` needs it. Its lease is held only during the download."""
 
     def __init__(self, directory: str, lineage: str, clock: Clock) -> None:
         self.directory = directory
@@ -70,7 +71,7 @@ def restore_runs(attachment: Attachment, clock: Clock, say: Callable[[str], None
             url = place_of(one.folder_in(copy_to), one.lineage)
             _restore(_Folder(one.folder_in(directory), one.lineage, clock), url, say)
         if heads.branches and read_heads(directory) is None:
-            with contextlib.suppress(Fenced):  # another node has
+            with contextlib.suppress(Fenced):  # another node has written them
                 write_heads(directory, heads)
 
 
@@ -97,7 +98,10 @@ def _restore(folder: _Folder, url: str, say: Callable[[str], None]) -> None:
 
 
 def _holds_run(place: str) -> bool:
-    """The agent reports a place that cannot be read, and the launcher then waits for it."""
+    """Return True if a folder or bucket has a run, and False if it has none or cannot be read.
+
+    The agent later reports an unreadable place, and the launcher then waits for it.
+    """
     try:
         tier_at(place, RETRY_S).size(paths.RUN)
     except (OSError, UnbrokenError):

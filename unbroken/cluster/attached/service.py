@@ -1,4 +1,10 @@
-"""Answer what the processes of an attached command ask of the outermost launcher on their node."""
+"""Answer what the processes of an attached command ask of the outermost launcher on their node.
+
+They ask about two things (`worker/attached_link.py`). A training asks for its *number*, which
+selects its run folder: `x`, `x-2` and so on. A restart repeats the script's set-up, which may
+delete or overwrite results, so it asks to have the job's files backed up, and then *settled*:
+compared with the backup, and repaired (`worker/job_files/keeper.py`).
+"""
 
 from __future__ import annotations
 
@@ -55,7 +61,9 @@ CLOSE_TIMEOUT_S = 10.0
 
 
 class AttachedCommand:
-    """The trainings and files of one launch. Any thread may call it.
+    """Numbers the trainings of one launch, and protects its files. Any thread may call it.
+
+    It knows each program by the pid of its placeholder (`state.py`). 0 stands for the command.
 
     Args:
         argv: The command.
@@ -311,7 +319,10 @@ class AttachedCommand:
         return None
 
     def _repeating(self, request: messages.Repeating) -> Answer:
-        """A repeat that has failed leaves its backup, which is older and so the better one."""
+        """Back up the job's files before a set-up is repeated, and name the inputs to read instead.
+
+        The backup of an earlier repeat that failed is kept, because it is older and so better.
+        """
         is_anothers = self._live.get(request.number, request.placeholder) != request.placeholder
         if request.placeholder and is_anothers:
             return Answer()
@@ -335,6 +346,7 @@ class AttachedCommand:
             self._keeper.back_up(self._files_of(idle), self._open_files(), is_strict=is_strict)
 
     def _opened(self, pid: int, request: messages.RunOpened) -> Answer:
+        """Note that a run is open. If its training had finished, restore the training's outputs."""
         keeper = self._keeper
         number = request.number
         self._live.pop(number, None)
@@ -425,6 +437,7 @@ class AttachedCommand:
             self._keeper.before_overwrite(path, in_place=request.in_place)
 
     def _keep_input(self, request: messages.Overwriting, *, has_run: bool) -> None:
+        """Keep the first version of a file that a set-up has read and the job now overwrites."""
         name = f"inputs-{request.input_of}"
         if request.input_of not in self._inputs:
             folder = os.path.join(self._store if has_run else self._scratch, name)
@@ -440,7 +453,7 @@ class AttachedCommand:
                 detach(request.path)
 
     def _is_job_running(self) -> bool:
-        """A spare or a replaced node starts the command while the other nodes train."""
+        """Return True if other nodes are probably training, as when a spare starts the command."""
         shared = [number for number, note in self._runs.notes().items() if not note.has_one_node]
         directories = map(self._runs.directory_of, shared)
         return any(second_launch.was_renewed(one, self._launched_s) for one in directories)
@@ -453,7 +466,7 @@ class AttachedCommand:
         return files
 
     def _open_files(self, *pids: int, alone: bool = False) -> set[str]:
-        """Return what the command's processes, or these `alone`, are writing."""
+        """Return the job's files that `pids` and, unless `alone`, the whole command are writing."""
         if not alone:
             pids += (*descendants(os.getpid()), *in_groups(self._groups))
         runs = [os.path.realpath(self._runs.directory_of(one)) for one in self._runs.notes()]

@@ -1,8 +1,9 @@
 """What a launcher knows of its runs and of its attached command. Only `rules.advance` changes it.
 
-The command runs without a rank, as it would in a shell. Each of its Python *programs* runs below a
-placeholder (`worker/attach/placeholder.py`). When a training program fails, its placeholder is
-*held*: the program starts again alone, and the rest of the command keeps waiting for it.
+Take the command `bash job.sh`, which runs `prepare.py`, `train.py` and `evaluate.py`. It runs
+without a rank, as it would in a shell. Each of these Python *programs* runs below a *placeholder*,
+the process that the shell waits for (`worker/attach/placeholder.py`). When `train.py` fails, its
+placeholder is *held*: that program starts again alone, and the shell keeps waiting for it.
 
 The *members* are the processes that train or that launch ranks. A launcher among them is ours, and
 makes its own restarts.
@@ -65,10 +66,10 @@ class Member(Struct, frozen=True, kw_only=True):
     """A process that trains or launches. It is remembered until the whole command starts again.
 
     Attributes:
-        placeholder: That of its program, or 0.
+        placeholder: The pid of its program's placeholder, or 0.
         socket: A launcher's socket until it reports its end, or "" while that path is not known.
         has_task: It is the worker of a process pool, and is training.
-        is_managed: A framework has started it for a driver.
+        is_managed: A framework such as Ray has started it, on behalf of a driver program.
     """
 
     role: Literal["launcher", "trainer"]
@@ -138,11 +139,11 @@ class Command(Struct, frozen=True, kw_only=True):
 
     Attributes:
         code: The exit code of its own process, once that has exited.
-        programs: By the pid of their placeholder.
+        programs: Its current programs, by the pid of their placeholder.
         outcomes: What the launchers among its members have reported at their ends.
         preparations: The scripts that it has started before its first training.
         has_set_up: It has got as far as a program that trains.
-        has_trained_alone: Its last program that has stepped without joining has ended with 0.
+        has_trained_alone: The last program that trained without becoming a member ended with 0.
         has_lost_training: A placeholder was killed during its training.
     """
 
@@ -206,8 +207,8 @@ class Runs(Struct, frozen=True, kw_only=True):
     """The runs that a launch has opened.
 
     Attributes:
-        opened: Those of this launcher's own workers, in order.
-        inner: The one that the workers of a launcher inside the command have open.
+        opened: The runs of this launcher's own workers, in order.
+        inner: The run that the workers of a launcher inside the command have open.
         unfinished: The folder of the run that was opened last, until the script ends it.
         awaited: The folder of a run that an earlier round has left unfinished, until it is opened.
         num_trained: The number of the last training that has ended in this start of the workers.
@@ -228,7 +229,7 @@ class State(Struct, frozen=True, kw_only=True):
     """One launch. Without an attached command, only `runs`, `stop`, `pause` and `stops` change.
 
     Attributes:
-        is_shell_script: The command is one, so all that precedes its programs is a preparation.
+        is_shell_script: The command is a shell script. All before its programs is preparation.
         replaces_signalled: A signal to some workers alone restarts them, and does not end the job.
         attempt: The number of the leader's round.
         pause: Why the workers are signalled in order to start them again, or "".

@@ -33,7 +33,7 @@ class Announcer:
     """Reports one launcher's restarts, recoveries and changes of membership.
 
     Attributes:
-        excluded: The moves whose parts are out of the job, as last heard.
+        excluded: The moves that have taken a device or node out of the job, as last heard.
     """
 
     def __init__(
@@ -55,20 +55,24 @@ class Announcer:
         self._board = Board()
         self._coordinated_round = -1
         self._posted = Posted(time_s=0.0, waiting=None)
-        self._over: Waiting | None = None  # the leader does not learn when an outage has ended
+        # A wait that has ended. `job.waiting` stays set during the round that tries again.
+        self._over: Waiting | None = None
 
     def say_once(self, text: str, *, about: str = "") -> None:
-        """Print a line, unless this round has had it, or the line that it is `about`."""
+        """Print a line once per round. `about` identifies the line in place of its text."""
         if text and (about or text) not in self._said:
             self._say(text)
             self._said.add(about or text)
 
     def begin_round(self) -> None:
-        """Allow all lines again."""
+        """Let `say_once` print each line again."""
         self._said.clear()
 
     def show(self, job: JobState, node: NodeState, *, is_training: bool) -> None:
-        """Keep the board up to date. The job's `reporter` posts it."""
+        """Update the `Board`, which tells the job's views what it waits for and has left out.
+
+        Every launcher calls this, but only the job's `reporter` stores the board.
+        """
         before = self.excluded
         self.excluded = tuple(excluded(job.moves))
         for move in self.excluded:
@@ -123,7 +127,7 @@ class Announcer:
         return self._coordinated_round != job.round
 
     def _post_to_agent(self) -> None:
-        """The board is a new file each time, which a full or missing disk refuses."""
+        """Tell the agent of a wait too, because a full or missing disk cannot store the board."""
         is_waiting = self._board.waiting is not None
         was_waiting = self._posted.waiting is not None
         if not (is_waiting or was_waiting):
@@ -169,7 +173,7 @@ class Announcer:
         self._say(f"{who} started again {(respawn_s - at['detect']) * 1000:.0f} ms after {after}")
 
     def joined(self, job: JobState, node: NodeState) -> None:
-        """Record the failure in whose place this spare has got rank 0.
+        """Journal the failure that has given rank 0 to this node, which was a spare until then.
 
         No other launcher can reach the journal.
         """
@@ -183,7 +187,10 @@ class Announcer:
 
 
 def _shows_restarts(job: JobState) -> bool:
-    """On several nodes, the run may have no writer until new workers open it."""
+    """Return True if the board shows restarts: on several nodes, unless snapshots are off.
+
+    There, the run may have no writer until new workers open it.
+    """
     return bool(job.leader.job) and all(part.level != "snapshots" for part in job.step_downs)
 
 

@@ -28,7 +28,11 @@ _LATE = "late"
 
 
 class AttachedTasks:
-    """One task's part in the decision."""
+    """One Slurm task's side of the comparison. `launch.py` calls `are_one_job` on every task.
+
+    The first task posts a digest of its command, and the path of a file that it has made near the
+    run folder. Each other task agrees if it has the same command and can see that file.
+    """
 
     def __init__(
         self, step: Step, argv: Sequence[str], directory: str, timeouts: Timeouts, clock: Clock

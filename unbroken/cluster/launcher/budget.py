@@ -1,8 +1,8 @@
 """Count what a launch costs, forecast its total, and say when its budget is spent.
 
-The job's leader counts: each device that a launcher holds, for as long as it runs. That needs no
-I/O. A thread adds the count to the stored `Spending` and reads the run's pace, so that neither
-training nor a restart waits for the storage (I17).
+With `--price 2.50 --budget 250k`, the leader counts the device-hours of all launchers, spares
+included. That needs no I/O. A thread adds the count to the stored `Spending` and reads the run's
+pace, so that neither training nor a restart waits for the storage (I17).
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Usage(Struct, frozen=True, kw_only=True):
     """What a launcher pays for now.
 
     Attributes:
-        devices: Those of the whole job, including its `spares`.
+        devices: The number of devices of the whole job, of which `spares` have no rank.
         run: The folder and the lineage of the training in progress.
         is_command: The launcher has one command, which may start ranks that only its run shows.
         has_own_run: No launcher inside that command has opened the run.
@@ -102,7 +102,9 @@ class _Pace(NamedTuple):
 
 
 class BudgetWatch:
-    """One launcher's part in the budget. Call `look` on each turn of its loop.
+    """Counts the job's cost, and warns when the budget is at risk.
+
+    The launcher calls `look` on each turn of its loop, and stops the job once `must_stop` is True.
 
     Args:
         attachment: Without one, the count is stored with the first run that the script opens.
@@ -198,6 +200,7 @@ class BudgetWatch:
             self.wait()
 
     def _add(self, stored: Spending, included: _Hours, counted: _Hours) -> Spending:
+        """Return the `stored` spending plus the `counted` hours that it has not `included` yet."""
         return replace(
             stored,
             hours=stored.hours + counted.total - included.total,

@@ -1,6 +1,7 @@
-"""Pass the job's `Board` on to the run folder and the webhook.
+"""Store the job's `Board` in the run folder, and send alerts about it to the webhook.
 
-A thread does that, because the storage may be what the job waits for.
+The board says, for example, that the job waits for storage or has evicted a node. A thread delivers
+it, because the storage may be what the job waits for.
 """
 
 from __future__ import annotations
@@ -64,7 +65,10 @@ class Bulletin:
             self._thread.start()
 
     def close(self, stopped_by: str = "") -> None:
-        """End the wait. The stop and the parts that were left out stay until the next launch."""
+        """Store a last board that shows no wait.
+
+        The stop signal's name and the excluded devices and nodes stay on it until the next launch.
+        """
         if self._board is not None:
             now_s = unix_time(self._clock)
             self._board = replace(self._board.lasting, time_s=now_s, stopped_by=stopped_by)
@@ -87,14 +91,17 @@ class Bulletin:
                 self._store(location, board)
 
     def _store(self, location: str, board: Board) -> None:
-        if board != board.lasting:  # it would expire
+        if board != board.lasting:  # a board with temporary facts expires unless it is renewed
             board = advanced(board, unix_time(self._clock))
         if (location, board) != self._written:
             write_board(_tier_at(location), board)
             self._written = location, board
 
     def _withdraw(self) -> None:
-        """The launcher that posts now may never have seen the wait, as after a freeze."""
+        """Remove the wait that this launcher has stored, because another one posts from now on.
+
+        That launcher may never have seen the wait, as after a freeze.
+        """
         if self._written is not None:
             location, board = self._written
             withdraw_board(_tier_at(location), board)

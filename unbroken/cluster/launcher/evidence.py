@@ -48,7 +48,7 @@ WEDGED_S = 15.0
 
 
 class Evidence:
-    """Collects what the leader's restart policy needs to know of this node.
+    """Builds the `Failure` that this node reports to the leader when its workers have stopped.
 
     Call `started` whenever workers have been started.
     """
@@ -63,8 +63,9 @@ class Evidence:
         self._oom_kills = oom_kills()
 
     def started(self) -> None:
-        """Note that a generation which the agent has shown before is not that of the present
-        workers.
+        """Note that new workers have started.
+
+        The agent reports the previous workers' generation until the new ones open theirs.
         """
         self._before = self._latest
         self._pool.links.attempt = Attempt()
@@ -77,9 +78,10 @@ class Evidence:
         return self._is_new(progress) and (progress.applied or 0) > (progress.base or 0)
 
     def is_wedged(self, now_s: float) -> bool:
-        """Return True if the watchdog has ended the workers a while ago, and none has exited.
+        """Return True if the hang watchdog ended the workers at least WEDGED_S ago.
 
-        A file server's clients are left to wait, and an inner launcher's workers to that launcher.
+        Call while no worker has exited. Workers that wait for a file server do not count, and an
+        inner launcher judges its own workers.
         """
         if now_s - self._looked_s < WEDGED_S or self._pool.links.state.command.sockets:
             return False
@@ -128,9 +130,9 @@ class Evidence:
     def failure(
         self, causes: dict[int, int], detected_s: float, hang: Late | None = None
     ) -> Failure:
-        """Describe the failures in `causes`, by local rank.
+        """Describe the root cause among `causes`, the exit codes of failed workers by local rank.
 
-        Without any, the result still has the step that the workers had reached.
+        Without causes, the result still has the step that the workers had reached.
 
         A worker that had reported its error but was still on its way out when we killed it counts
         as failed: often it is the cause. `hang` is the diagnosis of workers that were ended outside
@@ -201,7 +203,7 @@ class Evidence:
         return self._with_workers_reports(failure)
 
     def _with_scripts_rank(self, failure: Failure, end: RankEnd) -> Failure:
-        """Name the rank that has failed below the only worker, which has started it."""
+        """Name the failed rank of a script that is the only worker and starts its ranks itself."""
         if end.rank == failure.rank:
             return failure
         if self._pool.setup.config.max_nodes == 1:
@@ -213,9 +215,9 @@ class Evidence:
         return replace(failure, error=failure.error + where, summary=summary)
 
     def _with_early_exit(self, failure: Failure) -> Failure:
-        """Name the first rank that has exited with 0 before the end of the training.
+        """Blame the first rank that has exited with 0 before the end of the training.
 
-        The others have only lost their peer.
+        The other ranks have failed only because they lost that peer.
         """
         pool = self._pool
         if not pool.left_early:
@@ -244,14 +246,15 @@ class Evidence:
         return failure
 
     def _with_workers_reports(self, failure: Failure) -> Failure:
+        """Refine a failure with what the workers have said over the launcher's socket."""
         attempt, ranks = self._pool.links.attempt, self._pool.assignment.ranks
-        # The script may have caught that error, and ended in another way.
+        # Without a summary, the script may have caught the error and ended in another way.
         if failure.summary and failure.kind not in HANGS:
             failure = replace(failure, moment=attempt.moment)
-        # The worker that has exited is then none of the ranks.
+        # Under a framework such as Ray, the worker that has exited is the driver, not a rank.
         if self._pool.links.state.command.has_driver and failure.kind not in HANGS:
             failure = replace(failure, rank=-1)
-        # All ranks exit with the same error.
+        # After a corruption all ranks exit with the same error, so only a report names the rank.
         if failure.codes and (corrupt := [rank for rank in attempt.corrupt if rank in ranks]):
             reason = attempt.corrupt[corrupt[0]]
             return replace(
@@ -279,6 +282,7 @@ class Evidence:
         return failure
 
     def _is_new(self, progress: Progress) -> bool:
+        """Return True if `progress` is about the present workers, and not about earlier ones."""
         return progress.generation is not None and (progress.run, progress.generation) != (
             self._before.run,
             self._before.generation,

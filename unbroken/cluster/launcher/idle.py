@@ -32,7 +32,7 @@ _OTHER_SIZE = (
 
 
 class Idle:
-    """The time between two rounds of one node.
+    """What one launcher does between two rounds. `Launcher._await_round` calls it on each turn.
 
     Attributes:
         tester: Runs this node's part in node tests, if it takes part.
@@ -87,7 +87,7 @@ class Idle:
         if is_skipped:  # other nodes' workers may have used the store
             meeting.publish(round=job.round, status="waiting", failure=None, store_port=0)
         if node.holds_run and job.first not in ("", node.id):
-            # Its coordinator would keep the lease from the next one.
+            # This node's agent holds the run's lease, which the next node of rank 0 needs.
             self._around.monitor.release(wait=True)
             meeting.publish(holds_run=False)
         if job.first == node.id or node.stays:
@@ -118,7 +118,7 @@ class Idle:
             self._around.monitor.look()
 
     def test(self, job: JobState) -> None:
-        """Take part in the test that the leader has asked for, and in no other."""
+        """Start or poll the node test that the leader asks for, and stop an outdated one."""
         tester = self.tester
         test = job.test
         node = self._meeting.node
@@ -141,8 +141,9 @@ class Idle:
                 tester.start(test, seat)
 
     def leave(self, job: JobState | None) -> JobState | None:
-        """After a stop signal, wait for the other nodes only as long as they need this one, and
-        within the grace period.
+        """After a stop signal, return the state with which to exit, or None to keep waiting.
+
+        The launcher waits only while the other nodes need it, and at most for the grace period.
         """
         node = self._meeting.node
         if not node.signal:

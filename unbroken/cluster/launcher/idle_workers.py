@@ -35,7 +35,7 @@ class IdleWorkers:
     Publishes the node's `idleness`. It costs nothing while the workers train.
 
     Attributes:
-        hang: The diagnosis with which it has ended the present workers.
+        hang: The diagnosis with which this class has ended the present workers, or None.
     """
 
     def __init__(self, meeting: Meeting, pool: WorkerPool, around: Surroundings) -> None:
@@ -56,7 +56,7 @@ class IdleWorkers:
         self._pool.links.has_looped = False
 
     def look(self, job: JobState | None) -> None:
-        """Obey the leader, and sample the workers if that is due."""
+        """Call while workers run. Ends them if the leader says so, or else publishes idleness."""
         node = self._meeting.node
         if job is None or job.round != node.round:
             return
@@ -110,7 +110,7 @@ class IdleWorkers:
         """Return the stage of a worker, which may be a wrapper around the processes that train."""
         links = self._pool.links
         reported = {pid: links.stages[pid] for pid in pids if pid in links.stages}
-        # A forked child's exit is its own.
+        # Ignore a forked child that exits, because the worker itself may go on.
         known = [one for pid, one in reported.items() if one.stage != "exit" or pid == pids[0]]
         return min(
             known,
@@ -155,7 +155,7 @@ class IdleWorkers:
             return Evidence("debugged")
         if process.state == "T":
             return Evidence("frozen")
-        # A wait for peers may spin.
+        # A rank that waits for its peers may spin, so its CPU time does not show that it works.
         if (
             sample is not None
             and sample.state in ("waiting", "debugged")

@@ -18,7 +18,7 @@ from unbroken.diagnosis.causes import restart_line
 
 
 class LeaderContact:
-    """One launcher's view of its leader.
+    """Fetches the job's state for the launcher's loop, and times the leader's silence.
 
     Attributes:
         history: The job's failures, oldest first.
@@ -72,7 +72,7 @@ class LeaderContact:
         return job
 
     def gone_ranks(self) -> tuple[int, ...]:
-        """Return the ranks that are known to have died without a rescue. See `JobState.gone`."""
+        """Return the ranks that are known to have died, so that a rescue does not wait for them."""
         if self._last_heard is not None:
             return self._last_heard.gone
         started = self._rounds.job  # the leader itself is lost
@@ -80,9 +80,9 @@ class LeaderContact:
         return () if index is None else tuple(started.ranks_of(index))
 
     def note_failure(self, job: JobState) -> None:
-        """Take in the leader's verdict.
+        """Add the failure that the leader reports to `history`, and print the restart's reason.
 
-        Each failure passes here once, also the last one, with what follows in `job.reason`.
+        Each failure is added once, also the one that ends the job.
         """
         node = self._meeting.node
         # The failure that has brought a spare into the job was that of the node that had its ranks
@@ -97,8 +97,8 @@ class LeaderContact:
                 )
 
     def publish_progress(self, end_signal: signal.Signals | None) -> None:
-        """Tell the leader of a stop signal, and of the run's folder and the sizes that fit once
-        they are known.
+        """Tell the leader of a stop signal, and, once they are known, of the run's folder and the
+        world sizes that keep the global batch.
         """
         meeting, monitor = self._meeting, self._around.monitor
         if end_signal is not None and not meeting.node.signal:

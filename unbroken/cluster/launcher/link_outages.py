@@ -1,5 +1,6 @@
-"""Report a silence between launchers while it lasts, and journal it once the workers have outlasted
-it.
+"""Report a network outage between launchers during which the workers keep running.
+
+Each launcher prints when the link goes down and comes back. Node 0 then journals the outage.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from unbroken.core.protocol.messages import Fallback
 from unbroken.core.restarts.silence import LinkDown
 
 REPEAT_S = 5.0
-"""The agent may have been replaced since it was told."""
+"""How often the agent is told the cost of a restart, because the agent may have been replaced."""
 
 
 class LinkOutages:
-    """One launcher's account of the network. Only that of rank 0 talks to its agent."""
+    """Follows the job's `silence`. Only the launcher of rank 0 talks to its agent."""
 
     def __init__(self, monitor: ProgressMonitor, clock: Clock, say: Callable[[str], None]) -> None:
         self._monitor = monitor
@@ -56,6 +57,7 @@ class LinkOutages:
                 self._monitor.note(LINK_DOWN, {}, asdict(down))
 
     def _tell_watchdog(self, restart_s: float | None) -> None:
+        """Send the cost of going on without one node, on which the hang watchdog bases its wait."""
         is_due = restart_s is not None and self._now() - self._told_s > REPEAT_S
         if is_due or restart_s != self._restart_s:
             self._monitor.send(Fallback(restart_s=restart_s))

@@ -147,7 +147,7 @@ class Launcher:
                     before = self.meeting.node
                     if (end := self.step()) is not None:
                         return end
-                    # Otherwise the leader may have its answer already.
+                    # If this step has published a change, the leader may have answered already.
                     if self.meeting.node == before:
                         self._wait()
                 return None
@@ -249,7 +249,11 @@ class Launcher:
         return self._idle.leave(job)
 
     def _take_signal(self, job: JobState | None) -> None:
-        """Raise Interrupted after a stop signal, unless the other nodes must stop too."""
+        """Handle a stop signal that has come while this node has no workers.
+
+        Raises Interrupted, so that the launcher exits at once, unless other nodes depend on it:
+        they wait for its ranks, or it leads their running workers (`_must_lead_stop`).
+        """
         if self.end_signal is not None:
             return
         node = self.meeting.node
@@ -273,10 +277,11 @@ class Launcher:
         return is_leader and job is not None and job.phase in ("running", "resizing")
 
     def _must_lead_stop(self, job: JobState | None) -> bool:
-        """Decide for a signalled leader without ranks, and return False while that is open.
+        """Return True if this leader, which has no ranks and has got a stop signal, must stay.
 
-        If the others stop too, it stays, because only a leader tells them of a lost node. Otherwise
-        this raises Interrupted, and the job goes on under another leader.
+        It stays if other launchers stop too, because only a leader tells them of a lost node.
+        Returns False while their signal may still come. After that, this raises Interrupted, and
+        the job goes on under another leader.
         """
         assert self.end_signal is not None
         if job is not None and job.has_signalled_members:
@@ -310,7 +315,7 @@ class Launcher:
         pool = self._pool
         node = self.meeting.node
         before = self._rounds.job
-        # It has waited as a spare since its workers stopped.
+        # A node that has missed a round has waited as a spare since its workers stopped.
         was_drained = job.round > node.round + 1
         self._rounds.close_stores()
         assignment, notice = self._rounds.enter(job, self._detected_s)
@@ -407,7 +412,10 @@ class Launcher:
         return self._is_pausing or not self._pool.has_ended or self._pool.has_failed
 
     def _must_wait_for(self, release: Release) -> bool:
-        """The leader decides nothing until all nodes have reported, so no timeout runs."""
+        """Return True while a restart must wait for the stopped workers to free their devices.
+
+        The leader decides nothing until all nodes have reported, so no timeout runs meanwhile.
+        """
         self._stop.take_late()
         if self.end_signal is not None or not self._will_restart or release.is_over():
             return False
@@ -431,7 +439,7 @@ class Launcher:
         will_restart = self._will_restart
         if self._is_pausing:
             if meeting.node.drain and meeting.node.index == 0:
-                # This launcher stays, and its coordinator would keep the lease from the next one.
+                # This launcher stays, so its agent must free the lease for the next coordinator.
                 self._around.monitor.release(wait=True)
             pool.links.apply(Pausing())
         self._pause_until_s = math.inf
@@ -448,7 +456,7 @@ class Launcher:
         self._leader.publish_progress(self.end_signal)
         self._leader.publish_paces()
         if self._keeps_survivors and self.end_signal is None:
-            # The leader needs both to replace a lost worker, so they go out before it is asked.
+            # To replace a lost worker, the leader needs a store and `stays`, so publish them first.
             self._rounds.open_store()
             self.meeting.publish(
                 stays=self._can_stay(), is_joining=notice is not None and notice.is_started
@@ -487,7 +495,7 @@ class Launcher:
     def _hear_all(self) -> None:
         """Give the other ranks time to report their errors before they are killed.
 
-        A bug that all of them have is no part's fault.
+        If all ranks have the same error, no device or node is to blame for it.
         """
         pool, deadline_s = self._pool, self._now() + LAST_WORDS_S
         is_repeat = (
@@ -516,7 +524,7 @@ class Launcher:
         """True once this launcher has signalled its workers for a planned restart."""
         return self._pause_until_s < math.inf
 
-    # Replacing some workers while the others stay
+    # Replacing some workers while the others stay (`--survivors stay`)
 
     def _can_stay(self) -> bool:
         return self.end_signal is None and self._replacer.can_stay()

@@ -1,5 +1,7 @@
-"""Treat a path that has worked in this launch and has disappeared as an outage, whatever error the
-job makes of it.
+"""Recognise a failure that a lost mount has caused, so that the job waits as for an outage.
+
+If the mount of a dataset disappears, the script may raise FileNotFoundError or any other error,
+which would otherwise count as its own bug.
 """
 
 from __future__ import annotations
@@ -20,9 +22,9 @@ _OF_THE_PROGRAM = ("script", "data", "refused", "storage", "unknown")
 
 
 class LostPaths:
-    """One launcher's view of the mounts.
+    """Tracks the lost mounts. Call `prepare` before workers start, and `explain` after they fail.
 
-    While none is lost, it touches no file system, because one may hang.
+    While no mount is lost, it touches no file system, because one may hang.
     """
 
     def __init__(self) -> None:
@@ -30,7 +32,7 @@ class LostPaths:
         self._needed: set[str] = set()
 
     def prepare(self, launch: Conditions, run: str | None) -> None:
-        """Tell the next workers what is missing.
+        """Tell the next workers which mounts are lost.
 
         They fail before the script can write below a mount point that it needs.
         """
@@ -39,7 +41,7 @@ class LostPaths:
         launch.needed_mount = min(lost & self._needed, default="")
         try:
             os.getcwd()
-        except OSError:  # it is still in the file system that was detached
+        except OSError:  # the working directory is still in the detached file system
             launch.directory = self._directory
             if not launch.needed_mount:
                 with contextlib.suppress(OSError):
@@ -52,8 +54,8 @@ class LostPaths:
 
         Args:
             run: The run's folder.
-            is_repeated_setup: It has come before the run was opened, in code that an earlier
-                attempt has passed.
+            is_repeated_setup: The failure has come before the run was opened, in code that an
+                earlier attempt has passed.
             lacks_file: Its error is a FileNotFoundError.
         """
         if failure.kind not in _OF_THE_PROGRAM or dict(failure.codes).get(failure.rank, 0) <= 0:
@@ -65,7 +67,7 @@ class LostPaths:
         if not point and not (is_repeated_setup and lacks_file):
             return failure
         summary = not_mounted(point) if point else failure.summary
-        # No refusal is final then.
+        # A refusal's exit code would end the job, so report 1, which allows a restart.
         codes = tuple((rank, min(code, 1)) for rank, code in failure.codes)
         return replace(failure, kind="storage", codes=codes, summary=summary, is_mistake=False)
 

@@ -1,5 +1,6 @@
-"""A launcher's part in a node test: run one `cluster/node_test.py` on each of its devices, and sum
-up how they ended.
+"""Run a node test on this node: one `cluster/node_test.py` for each device, and one result.
+
+The leader asks for the test when the reports of a failure point to no node.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class NodeTester:
     """Runs one test at a time, while the node has no workers.
 
     Attributes:
-        name: That of the running test, or "".
+        name: The name of the running test, or "".
     """
 
     def __init__(self, pool: WorkerPool, clock: Clock) -> None:
@@ -88,6 +89,7 @@ class NodeTester:
             is_late or report.error or report.stage == "passed" or process.exit_code() is not None
             for report, process in zip(reports, self._processes, strict=True)
         ]
+        # These workers have failed before the collective, so no other node can be the cause.
         own = [
             local
             for local, report in enumerate(reports)

@@ -52,11 +52,11 @@ T = TypeVar("T")
 
 
 class Progress(Struct, frozen=True, kw_only=True):
-    """The current generation and its base, last applied and last committed steps.
-
-    Unknown values are None.
+    """How far the run has got, according to the agent. Unknown values are None.
 
     Attributes:
+        base, applied, committed: The step at which the generation began, the last step that has
+            updated the weights, and the step of the newest checkpoint.
         run: The folder and lineage of the most recently opened run.
         hang: The watchdog's report if it terminated this generation's workers, else "".
         hanging: The rank that the watchdog blames.
@@ -80,11 +80,10 @@ class Progress(Struct, frozen=True, kw_only=True):
 
 
 class ProgressMonitor:
-    """An observer's connection to the agent of the workers' run, made when there is one, made again
-    when it broke.
+    """The launcher's connection to the node's agent. It connects, and reconnects, on demand.
 
-    A script may open several runs, one after the other: the connection follows, and the agent of
-    the run before may end.
+    A script may open several runs, one after the other. The connection follows the newest run, so
+    that the agent of the previous one may exit.
     """
 
     def __init__(self, links: WorkerLinks) -> None:
@@ -137,9 +136,7 @@ class ProgressMonitor:
         )
 
     def committed(self) -> int | None:
-        """The newest committed step as the agent says, or, when it has gone, the folder; None where
-        neither does.
-        """
+        """Return the newest committed step, from the agent or else from the folder, or None."""
         committed, told = self.progress().committed, self._links.run
         if committed is not None or told is None:
             return committed

@@ -1,7 +1,9 @@
 """Replace a worker's own account of its failure by that of the rank that has failed first.
 
-The worker may only be the parent of the ranks, or may be blocked in its clean-up. The rank's report
-(`worker/rank_errors.py`) becomes the worker's error file, so all that reads that file sees it.
+A worker may only be the parent of the ranks, as with `torch.multiprocessing.spawn`, or may be
+blocked in its clean-up. Each rank therefore reports its *end*, an exception or an exit, to the
+launcher (`worker/rank_errors.py`). `Evidence.failure` has that report written to the worker's
+error file, so that every reader of the file sees it.
 """
 
 from __future__ import annotations
@@ -56,7 +58,10 @@ def _ends_of(pool: WorkerPool, local: int) -> Sequence[RankEnd]:
 
 
 def _counts(end: RankEnd, code: int | None, hang: Late | None) -> bool:
-    """`code` is the worker's, or None if it was still running."""
+    """Return True if this end of a rank can explain its worker's failure.
+
+    `code` is the worker's exit code, or None if it was still running.
+    """
     if hang is not None and hang.kind == "raised" and hang.rank == end.rank:
         return bool(end.report) and not end.is_hearsay
     # The watchdog or the launcher has then ended the other ranks.
@@ -66,6 +71,7 @@ def _counts(end: RankEnd, code: int | None, hang: Late | None) -> bool:
 
 
 def _tells_more(end: RankEnd, path: str) -> bool:
+    """Return True if this end explains more than the worker's error file at `path` does."""
     if end.is_hearsay:
         return is_hearsay(path)
     # A parent that fails takes its ranks along.

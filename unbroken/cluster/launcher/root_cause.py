@@ -1,5 +1,8 @@
-"""Find and explain the root cause among several worker failures, from their exit codes, error
-files, last output and stacks.
+"""Find and explain the root cause among several worker failures, for `evidence.py`.
+
+If rank 3 runs out of memory, the others fail with lost connections or timeouts. Their errors are
+*hearsay*, and rank 3 is the root cause. The sources are the workers' exit codes, error files, last
+output and stacks.
 """
 
 from __future__ import annotations
@@ -111,12 +114,12 @@ def explain(
 
     Args:
         failure: With the rank and error of `root_cause`, and without a place.
-        error_files: Those of all workers of this node, by global rank.
+        error_files: The error files of all workers of this node, by global rank.
         progress: The agent's report on this attempt, or an empty one.
         was_oom_kill: The kernel's OOM killer has ended a process during the attempt.
         owns_world: unbroken has made the default process group, with `collective_timeout`.
     """
-    # Its threads or exit handlers kept it alive.
+    # The rank that seemed to hang had raised an error. Its threads or exit handlers kept it alive.
     if progress.hang and _has_raised(path := error_files.get(progress.hanging, "")):
         rank, error = root_cause({progress.hanging: (1, path)})
         return _about_exception(
@@ -163,7 +166,7 @@ def explain(
 def is_shared(failure: Failure, failed: Mapping[int, tuple[int, str]]) -> bool:
     """Return True if another rank in `failed` has the error of the root cause.
 
-    The watchdog ends all ranks after one has hung.
+    A hang never counts as shared, because the watchdog ends all ranks after one has hung.
     """
     others = (root_cause({rank: end})[1] for rank, end in failed.items() if rank != failure.rank)
     return failure.kind not in HANGS and fingerprint(failure.error) in map(fingerprint, others)
@@ -346,9 +349,9 @@ def _read_exit(code: int, path: str) -> Reading:
 
 
 def _late_by_files(error_files: Mapping[int, str]) -> Late | None:
-    """Find who has caused a timeout in a job without an agent.
+    """Find the rank that has caused a collective's timeout, in a job without an agent.
 
-    The ranks that have failed were waiting.
+    The ranks that have failed were only waiting for it.
     """
     ranks: dict[int, Evidence] = {}
     for rank, path in error_files.items():

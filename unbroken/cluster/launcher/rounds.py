@@ -18,7 +18,7 @@ from unbroken.worker.link import REPLACED_VARIABLE, Notice
 
 
 class Rounds:
-    """This node's part in one round after the other.
+    """Sets this node up for each round that the leader starts. Call `enter` before workers start.
 
     Attributes:
         job: The state under which workers were last started.
@@ -42,7 +42,7 @@ class Rounds:
     def enter(self, job: JobState, detected_s: float | None) -> tuple[Assignment, Notice | None]:
         """Make `job` the current round. `detected_s` is when this node saw the last one end.
 
-        Returns this node's part, and the notice for the workers if the round starts only some
+        Returns this node's ranks, and the notice for the workers if the round starts only some
         ranks.
         """
         meeting, index = self._meeting, job.index_of(self._meeting.node.id)
@@ -76,8 +76,8 @@ class Rounds:
             job.failure is not None and job.failure.kind == "mismatch"
         )
         self._time_failure(job.failure, detected_s or self.started_s)
-        # Survivors may still use the store of the last round, and a script's own process group that
-        # of its first.
+        # Keep the stores of the first, the previous and this round. Survivors may still use the
+        # previous one, and a script's own process group uses the first.
         self._stores.append(self._next_store)
         self._next_store = None
         del self._stores[1:-2]
@@ -94,7 +94,7 @@ class Rounds:
         )
 
     def _time_failure(self, failure: Failure | None, detected_s: float) -> None:
-        """Note when training has stopped, unless it has not gone on since an earlier failure."""
+        """Note when training stopped, unless no step has finished since an earlier failure."""
         launch = self._pool.links.launch
         if failure is None or launch.failed_s is not None:
             return

@@ -51,7 +51,7 @@ class SharedImports:
         self._received: list[list[Import]] = []
 
     def offer(self, node: NodeState, job: JobState) -> None:
-        """Store what the server has learned, if this is the first node with its role."""
+        """Store the imports that the fork server has learned, on the first node of each role."""
         index = job.index_of(node.id)
         is_first = index is not None and job.members[index].role_rank == 0
         if is_first and self._server.num_learned > self._num_offered and self._is_due(job):
@@ -59,7 +59,7 @@ class SharedImports:
             self._in_background(job, lambda tier: self._write(tier, _name(node, job), entries))
 
     def take(self, node: NodeState, job: JobState) -> bool:
-        """Pass on to the server what has arrived. Returns True once anything has."""
+        """Give the fork server the imports that were read. Returns True once a list has arrived."""
         while self._received:
             self._server.adopt(self._received.pop(0))
         if self._is_due(job):
@@ -105,7 +105,7 @@ class SharedImports:
 
 
 def _name(node: NodeState, job: JobState) -> str:
-    """Return how the paths begin.
+    """Return the prefix of the paths of the import lists for this launch and this node's `--role`.
 
     An earlier launch, or a node with another role, may run another script.
     """

@@ -37,7 +37,10 @@ class Shortages:
         self._run = ""
 
     def look(self) -> None:
-        """Call periodically while the workers run."""
+        """Call while the workers run. Leaves a mark in the run folder while memory is nearly full.
+
+        If the OOM killer then ends the whole container, the next launch finds the mark here.
+        """
         links = self._pool.links
         opened = links.state.runs.opened
         if not opened:
@@ -62,7 +65,7 @@ class Shortages:
             return
         launch = self._pool.links.launch
         now_s = self._around.clock.monotonic()
-        # Slots are not in /dev/shm.
+        # A full /dev/shm does not count, because our slots are not there.
         is_out_of_memory = failure.kind == "host_memory" and not re.search(
             SHARED_MEMORY, failure.error
         )

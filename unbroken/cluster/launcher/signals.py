@@ -12,7 +12,7 @@ ALWAYS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.S
 
 
 def named(names: str) -> set[signal.Signals]:
-    """Signals from a comma-separated list of names; ValueError names an unknown one."""
+    """Parse the comma-separated names of `--signals-to-handle`. Raises ValueError for a bad one."""
     found = set()
     for name in filter(None, (word.strip() for word in names.split(","))):
         try:

@@ -1,8 +1,8 @@
 """What a launcher does while it has no ranks: it prepares to replace a node, or frees the memory of
 the ranks that it had.
 
-Its single standbys do not know which ranks they will get, so they wait when the script asks.
-`standbys.py` has those that do know.
+A spare cannot know which node it will replace, so the hot standbys that start here wait when the
+script reads its rank. `standbys.py` starts groups of standbys, which do know their ranks.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ class Spare:
         self._monitor = monitor
 
     def wait(self, node: NodeState, job: JobState, *, is_wanted: bool) -> None:
-        """Keep standby processes if the node `is_wanted`."""
+        """Free the memory of this node's former ranks, and start an agent and standbys in advance.
+
+        A node that is drained or excluded is not wanted, and starts no agent or hot standby.
+        """
         server = self._pool.setup.server
         standbys = self._pool.setup.hot_standbys
         if node.round >= 0 and not self.has_released:
@@ -70,8 +73,9 @@ class Spare:
             standbys.fill(self._pool.environments(likely), PER_ATTEMPT + PER_NODE)
 
     def fetch_early(self, job: JobState, ranks: range, *, is_new: bool) -> None:
-        """Call before the workers start. A node that `is_new` in the job fetches their state while
-        they run their set-up.
+        """Have the agent download the state of `ranks` while their workers run the script's set-up.
+
+        Call before the workers start. Only a node that `is_new` in the job downloads it.
         """
         if self._pool.links.launch.lacks_memory:  # an earlier round's fetch may hold some
             cancel_warm()

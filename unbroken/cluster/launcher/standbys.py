@@ -1,5 +1,7 @@
-"""Start and end this node's hot standbys: its part of each group that the leader plans, or single
-ones if survivors stay.
+"""Decide when this node starts and ends hot standbys. `pool/hot_standby.py` has their processes.
+
+A *group* has a standby for every rank of a next round, and the leader plans it. This node's share
+of a group is its *part*. A *single* standby replaces one worker under `--survivors stay`.
 """
 
 from __future__ import annotations
@@ -66,7 +68,8 @@ class StandbyKeeper:
     def beside_workers(self, job: JobState, *, has_stepped: bool, can_stay: bool) -> None:
         """Call periodically while the workers run.
 
-        Their first step is more urgent, and a script that opens no run would never wait.
+        Standbys start only after the workers' first step, which is more urgent. In a script that
+        opens no run, a standby would also train instead of waiting.
         """
         pool, standbys = self._pool, self._standbys
         if standbys is None or not pool.can_stand_by:
@@ -144,7 +147,7 @@ class StandbyKeeper:
         """
         part = StandbyPart(index=index, devices=self._pool.devices.names)
         standbys = self._standbys
-        # The record keeps them from the job's files (I27).
+        # Only the launch record keeps standbys from changing the job's files (I27).
         may_start &= early_option("launch", "launch_record") != "off"
         if standbys is None or standbys.has_given_up:
             return replace(part, stage="ended")
@@ -192,15 +195,18 @@ class StandbyKeeper:
             self._standbys.end_group(number)
 
     def _has_room(self, standbys: HotStandbys) -> bool:
-        """An explicit number of standbys is the user's decision."""
+        """Return True if more standbys fit in memory, or if the user has chosen their number."""
         return not standbys.fits_job or self._fits(standbys)
 
     def _fits(self, standbys: HotStandbys, *, asks_driver: bool = False) -> bool:
-        """NVML is slow to start, so a caller that polls goes by the workers' reports."""
+        """Return True if more standbys fit on the devices and on the host.
+
+        NVML is slow to start, so a caller that polls omits `asks_driver` and goes by the workers'
+        reports. Those come only between steps, and an evaluation may have filled a device since.
+        """
         return self._fits_devices(standbys, asks_driver=asks_driver) and self._fits_host(standbys)
 
     def _fits_devices(self, standbys: HotStandbys, *, asks_driver: bool) -> bool:
-        """Workers report only between steps, and an evaluation may have filled a device since."""
         links = self._pool.links
         devices = list(links.attempt.occupied.values()) if self._pool.is_started else []
         uuids = [one.device for one in devices if one.device]

@@ -19,10 +19,10 @@ from unbroken.worker.link import Ask, tell
 
 
 class StopRequest:
-    """Whether this launcher has been asked to end.
+    """Carries out a request to end the job, such as a scheduler's SIGTERM or a spent budget.
 
     Attributes:
-        end_signal: The signal that has asked for it.
+        end_signal: The signal that has asked this launcher to end, or None.
         kill_at_s: When the workers' grace period ends.
     """
 
@@ -56,8 +56,8 @@ class StopRequest:
     def check_budget(self, meeting: Meeting) -> None:
         """Count the time since the last call, and stop as after SIGTERM if the budget is spent.
 
-        The leader counts and tells the other nodes. A launcher inside a command does that in place
-        of the command's own, and tells it when it has stopped.
+        The leader counts and tells the other nodes. An inner launcher does that in place of its
+        supervisor, and tells the supervisor when it has stopped.
         """
         links, budget = self._pool.links, self._around.budget
         job = meeting.peek() or JobState()
@@ -87,14 +87,14 @@ class StopRequest:
         """Treat a worker killed by a stop signal, before it had a step to finish, as a request to
         stop the whole job.
         """
-        # Only a signal that this launcher has got too is meant for the job.
+        # If signalled workers are to be replaced, only a signal to this launcher stops the job.
         is_alone = self._pool.assignment.world_size == 1 and not self._pool.setup.is_command
         launch = self._pool.links.launch
         if launch.replaces_only_worker if is_alone else launch.replaces_signalled:
             self.obey()
             return
         failed = set(self._pool.failures.values())
-        # After a failure, such a program ends its other ranks, and may pass on their code.
+        # A program that starts its own ranks ends them after a failure, and may pass on their code.
         if self._pool.links.state.has_ranks:
             failed = {code for code in failed if code < 0}
         asked = [sig for sig in stop_signals() if failed & {-sig, 128 + sig}]
@@ -119,7 +119,8 @@ class StopRequest:
     def _begin(self, sig: signal.Signals) -> None:
         self.end_signal = sig
         links = self._pool.links
-        outer = tell(Ask(), links.supervisor)  # it passes on most signals as SIGTERM
+        # A supervisor passes on most signals as SIGTERM, so ask it for the original one.
+        outer = tell(Ask(), links.supervisor)
         links.launch.stop_signal = (
             outer.stop_signal if outer is not None and outer.stop_signal else sig.name
         )

@@ -16,7 +16,7 @@ from unbroken.health.alerts.delivery import Destination
 from unbroken.reporting.launches import LaunchRecorder
 
 LOOK_INTERVAL_S = 1.0
-"""The longest wait between two steps of the loop."""
+"""The longest wait between two turns of the launcher's loop."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +27,7 @@ class Surroundings:
         say: Prints a line for the user.
         grace_s: How long workers get to exit after a signal.
         events_to: Gets an alert about each recovery.
-        tester: Makes what runs node tests. Without it, the launcher takes part in none.
+        tester: Creates the `NodeTester`. Without it, the launcher takes part in none.
     """
 
     monitor: ProgressMonitor

@@ -36,7 +36,7 @@ class Posts(Struct, frozen=True):
 
     Attributes:
         tasks: A bit for each of those tasks, in hexadecimal.
-        first: The number and the value of the first two.
+        first: The task number and the value of the first two posts.
     """
 
     tasks: str = "0"
@@ -55,7 +55,9 @@ class Posts(Struct, frozen=True):
 
 
 class TaskBoard:
-    """One task's view of the posts about one `topic`. Call `close` at the end.
+    """One task's view of the posts about one `topic`, for `task_vote` or `attached_tasks`.
+
+    Call `post`, then `refresh` or `wait_until`, and read `board[key]`. Call `close` at the end.
 
     Raises OSError on the first task if its port is taken. Any other task can then still read.
     """
@@ -85,7 +87,7 @@ class TaskBoard:
         return self._summary.get(key, Posts())
 
     def post(self, key: str, value: str = "") -> None:
-        """Only a task's first value for a key counts."""
+        """Offer a value to the other tasks. Only a task's first value for a key counts."""
         self._add(key, self._step.task, value)
 
     def refresh(self) -> bool:

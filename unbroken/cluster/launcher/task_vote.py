@@ -36,9 +36,9 @@ _TOGETHER, _APART = "together", "apart"
 
 
 class TaskVote:
-    """One task's part in the decision.
+    """One Slurm task's side of the decision whether the tasks are one job. `voting` creates it.
 
-    It runs in a thread from `start` on, and releases the workers at its end.
+    It runs in a thread from `start` on. Workers that open a run wait until it has decided.
 
     Attributes:
         is_one_job: The tasks must train together. The workers then keep waiting until they are
@@ -108,6 +108,9 @@ class TaskVote:
                     run = os.fsdecode(self._wanted[0])
                     board.post("opened", text_digest(run))
                 first_two = [task for task, _ in board["opened"].first]
+                # 1 or 2 if this task was the first or the second to open a run, else 0. The second
+                # makes a file near the run folder, and is refused once the first has seen that
+                # file.
                 turn = first_two.index(self._step.task) + 1 if self._step.task in first_two else 0
                 if turn == 2 and board["opened"].value != text_digest(run):
                     return board.propose(_APART)
@@ -186,9 +189,9 @@ def voting(
 
 @contextlib.contextmanager
 def proof_of_sharing(location: str) -> Iterator[str]:
-    """Yield a temporary file near a run folder, or "" for a bucket.
+    """Yield the path of a temporary file near a run folder, or "" for a bucket.
 
-    On each node's own disk, equal paths are different folders.
+    A task that sees the file shares the folder. Equal paths may be on each node's own disk.
     """
     if not os.path.isabs(location):
         yield ""
@@ -201,7 +204,7 @@ def proof_of_sharing(location: str) -> Iterator[str]:
 
 
 class TaskOfItsOwn(JobOfOne):
-    """One task as a job of its own. It stands still once the tasks have decided otherwise."""
+    """The leader of a Slurm task that runs alone. It stands still if the vote is for one job."""
 
     def __init__(self, endpoint: Endpoint, options: Options, clock: Clock, vote: TaskVote) -> None:
         super().__init__(endpoint, options, clock)
@@ -220,7 +223,7 @@ class TaskOfItsOwn(JobOfOne):
             self._vote.report_failure()
         if self._vote.is_one_job and node.signal:
             raise Interrupted(node.signal)
-        # The failure that has decided it is none of the job's.
+        # Keep the last state, so that the refusal which has decided the vote counts as no failure.
         return (self._vote.is_one_job and self.peek()) or super().job()
 
 

@@ -12,8 +12,8 @@ from collections.abc import Collection
 from unbroken.core.host.os import descendants, in_groups, processes_with
 
 SET_UP_S = 300.0
-"""How long a background program may take to load a trainer. If the script has trained already, it
-is the time for the whole set-up of one that has.
+"""How long a background program may take to load a trainer. If the script has trained already, this
+limits instead the whole set-up of a program that has loaded one.
 """
 
 START_S = 30.0
@@ -31,11 +31,12 @@ class Background:
         self._mark = mark
         self._drivers: set[int] = set()
         """The subshells and drivers that have started a training, and may start the next."""
+        # The processes that were running already when the last training ended.
         self._bystanders: set[int] = set()
         self._has_trained = False
 
     def training_ended(self, placeholder: int, group: int) -> None:
-        """Call while that program's parent still waits for it."""
+        """Note that a training program has ended. Call while its parent still waits for it."""
         running = self._running(group)
         self._drivers |= {pid for pid in running if placeholder in descendants(pid)}
         self._bystanders = running
@@ -47,6 +48,8 @@ class Background:
         """Return True if a process is left that may yet start a training.
 
         Args:
+            group: The command's process group.
+            ours: The pids of the launcher's helpers, which do not count.
             has_set_up: A running program has loaded a trainer. An evaluation may do that too.
         """
         if has_set_up and (waited_s < SET_UP_S or not self._has_trained):
@@ -58,7 +61,10 @@ class Background:
         )
 
     def _running(self, group: int) -> set[int]:
-        """A process may have left the command's `group`, or be in `exec` without variables."""
+        """Return the processes that have the mark or are in the command's `group`.
+
+        Neither is enough: a process may have left the group, or be in `exec` without variables.
+        """
         found = set()
         for pid, fd in processes_with(self._mark):
             os.close(fd)

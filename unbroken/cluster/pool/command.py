@@ -100,7 +100,7 @@ class CommandPool(WorkerPool):
             return bool(wait_any(watched, timeout_s))
         return super().wait(watched, timeout_s)
 
-    # What it orders
+    # What the launcher's loop orders
 
     def start(self, assignment: Assignment) -> None:
         self._observe_holding()
@@ -150,7 +150,7 @@ class CommandPool(WorkerPool):
             super().end_strays()
 
     def prepare_restart(self, *, may_import: bool = True) -> None:
-        """Wait until the command trains.
+        """Warm up the next start, but only once the command trains.
 
         Before that, it may be about to start a launcher, and its imports are not the workers'.
         """
@@ -164,8 +164,8 @@ class CommandPool(WorkerPool):
     # Events
 
     def _observe(self) -> None:
-        # A script's exit is judged by how its programs have ended, so it is read first and told
-        # last.
+        # A script's exit is judged by how its programs have ended. So read its exit code first,
+        # but tell the state machine last.
         code = self.processes[0].exit_code()
         self._observe_members()
         self._observe_placeholders()
@@ -193,7 +193,10 @@ class CommandPool(WorkerPool):
         return next((end.code or -signal.SIGKILL for end in killed), 0)
 
     def _observe_holding(self) -> None:
-        """The exits of programs wait for the next round, in which they count as failures."""
+        """Catch up on what has happened between two rounds, while programs are held.
+
+        The exits of programs wait for the next round, in which they count as failures.
+        """
         if self._command.round is Round.HOLDING:
             self._observe_members()
             self._observe_placeholders()
@@ -307,7 +310,10 @@ class CommandPool(WorkerPool):
         self.links.apply(ev.CommandStarted(self.processes[0].pid))
 
     def _kill_programs(self, pids: Sequence[int]) -> None:
-        """Wait until their placeholders have asked. If one does not, the command must go too."""
+        """Kill what runs below these placeholders, and wait until each asks for its next order.
+
+        If a placeholder does not ask in time, the whole command is killed.
+        """
         for pid in pids:
             self.leftovers.add(end_strays(self._mark, (), self._clock, below=pid))
             deadline_s = self._clock.monotonic() + GONE_WITHIN_S

@@ -1,4 +1,8 @@
-"""The launcher's end of the warm fork server."""
+"""The launcher's end of the fork server, which imports libraries once and forks the workers.
+
+A restart then need not import torch again. The server also *learns* the script's other imports,
+which one worker logs: it forks a *successor*, which repeats them and then takes its place.
+"""
 
 from __future__ import annotations
 
@@ -259,7 +263,8 @@ class ForkServer:
     def _hear_successor(self, successor: _Successor, say: Callable[[str], None]) -> None:
         """Switch to a successor that is ready.
 
-        If an import was unsafe, queue them all again for a careful one.
+        If an import was unsafe, queue all again for a *careful* successor, which tries each import
+        in a fork first.
         """
         try:
             warmed = msgspec.json.decode(successor.connection.recv_bytes(), type=Warmed)

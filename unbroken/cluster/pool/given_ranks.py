@@ -1,9 +1,9 @@
-"""Supervise one of several copies of a command, whose processes may get their ranks from the
-platform.
+"""Run an attached command that a platform has started several times, such as once for each rank.
 
 The command starts alone and with its own environment, because it may yet start a launcher. If one
-of its processes begins to meet the other copies' ranks instead, it waits there. The supervisors
-then form one job, which adopts the running commands as its workers. No code runs twice for that.
+of its processes begins to meet the other copies' ranks instead, it waits there. The launchers
+of all copies then form one job, which adopts the running commands as its workers. No code runs
+twice for that.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class CopyPool(CommandPool):
-    """After `await_job`, the command keeps running, and the next `start` adopts it."""
+    """Runs one copy of the command. After `await_job` returns True, the next `start` adopts it."""
 
     def __init__(
         self, setup: Setup, clock: Clock, say: Callable[[str], None], service: AttachedCommand

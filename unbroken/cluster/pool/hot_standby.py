@@ -30,10 +30,10 @@ from unbroken.worker.standby.parking import Rules
 
 PER_ATTEMPT = ("MASTER_ADDR", "MASTER_PORT", ATTEMPT_VARIABLE, REPLACED_VARIABLE, ROUND_VARIABLE)
 PER_NODE = ("RANK", "ROLE_RANK", "GROUP_RANK")
-"""Variables that a standby cannot know: on any node, and on a spare."""
+"""No single standby can know the PER_ATTEMPT variables. On a spare, it lacks PER_NODE too."""
 
 PER_START = ("TORCHELASTIC_TIMER_FILE", ROUND_VARIABLE)
-"""Those that not even a group can know."""
+"""The variables that not even the standbys of a group can know."""
 
 SINGLE = 0
 """The group number of the single standbys."""
@@ -55,14 +55,15 @@ class _Standby(NamedTuple):
 
 
 class HotStandbys:
-    """Keeps `count` single standbys, and offers them each order that `server` gets.
+    """The processes of this node's hot standbys: `count` single ones, and those of the groups.
 
-    It also runs the groups.
+    An `Order` tells a process which worker to become. `server` offers each order to the single
+    standbys before it forks a new worker.
 
     Args:
         command: The arguments of `python -m unbroken.worker`.
-        fits_job: `--standby hot`. They take only the memory that the job leaves. They have its
-            priority, because with a lower one a busy job would never have them.
+        fits_job: True under `--standby hot`. The standbys then take only the memory that the job
+            leaves. They have its CPU priority, because a busy job would otherwise never have them.
     """
 
     def __init__(
@@ -150,7 +151,8 @@ class HotStandbys:
     ) -> None:
         """Start a standby for each local rank.
 
-        Nobody has asked for those of a change that `is_planned`, so they always fit the job.
+        The user has not asked for the standbys of a change that `is_planned`, so those always take
+        only the memory that the job leaves.
         """
         self.end_group(SINGLE)
         try:
@@ -181,7 +183,7 @@ class HotStandbys:
     def promote_member(self, number: int, local: int, order: Order) -> int | None:
         """Make a worker of a group's standby, and return its pid.
 
-        It does not answer, because it may be busy with its set-up.
+        No answer is awaited, because the standby may be busy with its set-up.
         """
         one = next((one for one in self._of_group(number) if one.slot == local), None)
         if one is None:
@@ -254,7 +256,7 @@ class HotStandbys:
             for name, value in environment.items()
             if name not in unknown and name != ERROR_FILE
         }
-        # No worker has shown this server its imports.
+        # Until the server has forked a worker, as on a spare, a standby logs the imports for it.
         is_first = env.get("LOCAL_RANK") == "0" and not self._server.has_forked
         order = Order(
             argv=arguments(self._command, local),

@@ -1,4 +1,4 @@
-"""What killed workers still hold, and the next ones need.
+"""Track what killed workers still hold, so that `launcher/release.py` can delay the restart.
 
 A process with a GPU may take minutes to exit, while the driver unpins its host memory. Its forked
 children share its device files, and the driver may keep the memory even after all are gone.

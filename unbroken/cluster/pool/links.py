@@ -33,9 +33,12 @@ _REQUEST = link.Request | attached_link.Request
 
 @dataclass(frozen=True)
 class RankEnd:
-    """A rank's exception, or its exit without one. `link.Failing` explains the report.
+    """How a rank has failed: by an exception, or by an exit without one.
 
     Attributes:
+        report: The exception, as the content of an error file, or "".
+        is_fatal: No handler is going to recover from the exception.
+        is_hearsay: The exception probably follows from another rank's failure.
         code: The exit code, or 0 if it is not known.
         is_from_parent: The rank's parent has said that this exit was the first.
     """
@@ -55,16 +58,16 @@ class Attempt:
     """What the workers have said since they were last started.
 
     Attributes:
-        skippable: The step in which one has failed, if it may be left out.
+        skippable: The step in which a worker has failed, if it may be left out.
         skippable_if_aborted: The step in progress, for a rank that cannot report its error.
-        blamed: The step in which one has failed, if the journal does not end there.
-        moment: The part of its loop in which one has raised an error.
-        suspected: The reports of those that name a part of unbroken as their error's cause.
+        blamed: The step in which a worker has failed, if the journal does not end there.
+        moment: The part of its loop in which a worker has raised an error.
+        suspected: The reports that name a part of unbroken as their error's cause.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         ends: How ranks have failed, in the order in which that became known.
-        paces, occupied: By rank.
+        paces, occupied: Each rank's speed, and its use of its device's memory.
         set_up_bytes: The peak of each set-up's host memory, by local rank.
-        fits: What rank 0 has reported, if anything.
+        fits: The world sizes that keep the global batch, if rank 0 has reported them.
     """
 
     skippable: int | None = None
@@ -88,23 +91,23 @@ class WorkerLinks(Machine):
     that no worker waits for the launcher's loop.
 
     Attributes:
-        launch: Part of the answer to every request.
+        launch: What the launcher tells its workers in the answer to every request.
         fd: Readable from a worker's report until `poll`.
-        reports: The newest report of each process, by pid.
-        stages, samples: The newest of each process, by pid.
+        reports: Whether each worker can survive the loss of a peer, by pid.
+        stages, samples: Each process's stage, and what it does outside its loop, by pid.
         ranks: The ranks of an attached command's processes that train, by pid.
         has_looped: A worker has entered its training loop since all were started.
-        owns_world: A worker has said `MadeWorld`.
+        owns_world: unbroken has made the default process group, because the script had none.
         parked: The hot standbys that have begun to wait, by pid.
         copy: The attached command's position, if a platform has started several copies.
         ranked: The first of its processes that has a rank among those copies.
-        wanted: The runs that workers have asked for while the launch was undecided.
+        wanted: The runs that workers have asked for during the Slurm tasks' vote (`task_vote.py`).
         answer_attached: Answers the requests of `worker/attached_link.py`, and may wait.
         on_joined: Gets the pid of a process that has said `Joined`, before that gets its answer.
         supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns
             of each run.
         relays: The pids that have passed on requests from other hosts.
-        is_run_remote: The run that was opened last has its agents there.
+        is_run_remote: The run that was opened last has its agents on other hosts.
     """
 
     def __init__(
@@ -258,7 +261,7 @@ class WorkerLinks(Machine):
                 self.attempt.transport = transport
                 self.attempt.has_stepped = True
                 self.launch.failed_s = None
-            case link.OpenedInside():  # that launcher has taken it over
+            case link.OpenedInside():  # the inner launcher has taken `failed_s` over
                 self.launch.failed_s = None
             case link.Paced(rank, pace):
                 self.attempt.paces[rank] = pace

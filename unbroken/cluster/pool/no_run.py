@@ -22,7 +22,7 @@ WARNING = (
 
 
 class NoRunWarning:
-    """Says so once for each launch. A launcher inside the command does it for its own workers."""
+    """Prints the warning at most once per launch. An inner launcher warns for its own workers."""
 
     def __init__(self, links: WorkerLinks, clock: Clock, say: Callable[[str], None]) -> None:
         self._links = links

@@ -1,7 +1,7 @@
 """Keep the last output of a worker that fails, which is all that an abort leaves.
 
 A worker with a log file of its own needs nothing: we read the end of the file. Otherwise its
-standard error goes through a relay.
+standard error goes through a *relay* (`relay.py`), which passes it on and remembers its end.
 
 - The launcher's own stream will not do. A pipe or terminal cannot be read back, and in a shared
   file the lines of C++ name no rank.
@@ -76,7 +76,7 @@ class Output(contextlib.ExitStack):
     def ended(self, local: int, code: int) -> None:
         """Wait until an exited worker's output has been passed on.
 
-        If it has failed, write the end beside its error file.
+        If the worker has failed, write its last output beside its error file.
         """
         tail = self._ask(local)
         if not code or not self._has_error_file(local):
@@ -86,7 +86,7 @@ class Output(contextlib.ExitStack):
             open(self._files.error_files[local] + OUTPUT_SUFFIX, "wb") as file,
         ):
             if self._files.stderrs[local]:
-                # A file server has its own clock.
+                # Take the time from the new file, because a file server has its own clock.
                 tail = self._read_log(local, now_s=os.fstat(file.fileno()).st_mtime)
             file.write(tail)
 
@@ -162,7 +162,7 @@ class Output(contextlib.ExitStack):
 def _spawn(fds: Sequence[int]) -> None:
     _relays[:] = [process for process in _relays if process.poll() is None]
     command = [sys.executable, "-S", *SAFE_PATH_FLAGS, relay.__file__, *map(str, fds)]
-    # Which would make it a stray.
+    # With LAUNCH_FILE in its environment, `end_strays` would kill the relay.
     env = {name: value for name, value in whole_environment().items() if name != LAUNCH_FILE}
     # A scheduler signals every process of the job, and the workers then still have things to say.
     # The relay inherits this mask.

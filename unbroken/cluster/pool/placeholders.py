@@ -1,4 +1,9 @@
-"""The launcher's end of the placeholders (`worker/attach/placeholder.py`)."""
+"""The launcher's end of the placeholders (`worker/attach/placeholder.py`).
+
+If an attached shell script runs `python train.py`, the process that the shell waits for is a
+*placeholder*, and its child runs the program. When the child ends, the placeholder waits for an
+*order*: to run the program again, or to end as the child has.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,10 @@ _SIZE_VARIABLES = ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP
 
 @dataclass(eq=False)
 class _Placeholder:
-    """`exited` is its open request, and `orders` has the variables of a restart or the ending."""
+    """One program's placeholder. `exited` is its request that waits for an answer.
+
+    `orders` carries that answer: the variables for a restart, or an `Ending`.
+    """
 
     variables: Mapping[str, str]
     exited: Exited | None = None
@@ -35,7 +43,7 @@ class _Placeholder:
 
 
 class Placeholders:
-    """Turns their requests into events, and keeps each waiting until its order comes."""
+    """Turns the placeholders' requests into events, and keeps each waiting for its order."""
 
     def __init__(self, links: WorkerLinks, service: AttachedCommand) -> None:
         self._links = links

@@ -1,4 +1,4 @@
-"""The launcher's side of replacing lost workers while the others keep running.
+"""The launcher's side of `--survivors stay`: replace lost workers while the others keep running.
 
 The launcher announces the loss and starts the replacements. What the survivors do meanwhile is up
 to them. If they cannot take a further loss before the replacements have joined, that loss leads to
@@ -51,6 +51,7 @@ class WorkerReplacer:
         finished, and no replacement has raised.
         """
         pool = self._pool
+        # An exit code of 0 means that a worker has finished.
         if not self._links.launch.keeps_survivors or not all(pool.codes.values()):
             return False
         if pool.codes and not pool.is_forked:
@@ -159,6 +160,7 @@ class WorkerReplacer:
         self.cancelled = set()
 
     def _pending(self) -> set[int]:
+        """Return the local ranks of the replacements that have started, but have not joined yet."""
         is_meeting = self.notice is not None and self.notice.is_started
         return {
             local
@@ -171,8 +173,8 @@ class WorkerReplacer:
             return False
         if self.notice is None or not self.notice.is_started:
             return True
-        # Under barrier, a worker that has not answered yet may be joining. Under the other policies
-        # it takes notices in any number.
+        # Under `--policy barrier`, a worker that has not acknowledged the notice may be joining,
+        # and cannot survive another loss. Under other policies, it accepts any number of notices.
         return report.state != "joining" and (
             report.attempt >= self.notice.attempt or self._continues
         )

@@ -33,7 +33,7 @@ a bug.
 
 
 class Assignment(Struct, frozen=True, kw_only=True):
-    """A node's part in one round of the job.
+    """The ranks and addresses that one node's workers get in one round of the job.
 
     Attributes:
         ranks: The global ranks of its workers.
@@ -41,7 +41,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
             nodes with its `--role`.
         store: The host and port at which all workers meet.
         env: Further variables for its workers.
-        standby_group: The hot standbys that become its workers, or 0.
+        standby_group: The number of the group of hot standbys that become its workers, or 0.
     """
 
     index: int
@@ -125,7 +125,7 @@ def _is_full(folder: str) -> bool:
 class Logs(contextlib.ExitStack):
     """The log folder of one start of the workers, and the threads that serve them until `close`.
 
-    Adds their variables to `envs`.
+    It adds variables, such as the path of the error file, to each worker's entry in `envs`.
     """
 
     def __init__(

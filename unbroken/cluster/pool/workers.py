@@ -106,7 +106,10 @@ class Process:
         self._child = child
 
     def exit_code(self) -> int | None:
-        """A failure shows as soon as the process begins to exit, which may take minutes."""
+        """Return the exit code, or None while the process runs.
+
+        A failure shows as soon as the process begins to exit, which may take minutes.
+        """
         code = peek_exit(self.pid)
         return (exiting_code(self.pid) or None) if code is None else code
 
@@ -123,9 +126,10 @@ class Process:
 
 
 class WorkerPool:
-    """The workers by local rank, from `start` until `stop`.
+    """This node's worker processes, by local rank.
 
-    What is known about them stays until the next `start`.
+    In each round, the launcher calls `start`, then `wait` and `poll` until the workers end or one
+    fails, and then `stop`. What is known about the workers stays until the next `start`.
 
     Attributes:
         codes: The exit codes of the workers that `poll` has seen exit.
@@ -323,15 +327,18 @@ class WorkerPool:
         self._events.stopped()
 
     def give_up(self) -> bool:
-        """Make the next `start` pass a failure on to a parent. Returns False if none waits."""
+        """Make the next `start` give a failed program's exit code to the script that waits for it.
+
+        Returns False if no script waits. Only an attached command can have one.
+        """
         return False
 
     def await_job(self) -> bool:
-        """Return True, once, if the running worker now has to become part of a larger job."""
+        """Return True, once, if the running worker must join a larger job (`given_ranks.py`)."""
         return False
 
     def join(self, config: LaunchConfig) -> None:
-        """Become a node of that job. The script chooses its devices, so none can be exchanged."""
+        """Become a node of the larger job. The script chooses its devices, so none can be moved."""
         self.setup = replace(self.setup, config=config)
         self.devices = Devices()
 
@@ -439,9 +446,10 @@ class WorkerPool:
         return arguments(self.setup.argv, local)
 
     def _promote_group(self, standbys: HotStandbys) -> None:
-        """A new worker cannot join a process group that has formed already.
+        """Make workers of the group of hot standbys that the leader has chosen.
 
-        So a standby that is gone counts as a worker that has died.
+        A new worker cannot join their process group, which has formed already. So the place of a
+        missing standby goes to a process that is killed at once, and counts as a dead worker.
         """
         for local, env in self._envs.items():
             pid = standbys.promote_member(
