@@ -182,7 +182,7 @@ def parse_anomalies(given: str | Mapping[str, Any]) -> Anomalies:
 def sets_watch(given: Anomalies | str | Mapping[str, Any]) -> bool:
     """Return True if a value of the option `anomalies` names the rule `watch`.
 
-    An `Anomalies` does not remember that.
+    An `Anomalies` object gives False, because it cannot tell a chosen `watch` from the default.
     """
     table = _table_of(given) if isinstance(given, str) else given
     return isinstance(table, Mapping) and "watch" in table
@@ -231,7 +231,7 @@ class Window(NamedTuple):
 
 @dataclass
 class Watch:
-    """The history that the rules need.
+    """The recent losses and skipped steps that the anomaly rules need to judge the next step.
 
     It is checkpointed unless empty, so that a resumed run makes the same decisions.
 
@@ -269,10 +269,10 @@ class Watch:
         return cls(int(kept.get("streak", 0)), losses, windows, usual, high)
 
     def diverges(self, loss: float, patience: int) -> str:
-        """Record a finite loss.
+        """Record a finite loss, and return a reason if it is high for the `patience`-th time in a
+        row.
 
-        Returns the reason if it completes a divergence, whose level is then taken for the usual
-        one.
+        Otherwise return "". After such a divergence, the high losses count as the usual ones.
         """
         level = _median(self.usual) if len(self.usual) > 1 else math.inf
         # A ratio says nothing about a loss that crosses zero.
@@ -296,12 +296,12 @@ class Watch:
             return True
         if self.high or len(self.usual) < 2:
             return False
-        # No window of these losses has a lower median.
+        # A lower bound for the median that `diverges` would compare each of these losses with.
         least_level = sorted(self.usual + losses)[len(self.usual) // 2 - 1]
         return max(losses) <= HIGH_FACTOR * least_level
 
     def add_usual(self, losses: list[float]) -> None:
-        """Record losses that are `is_usual`."""
+        """Record losses for which `is_usual` has returned True."""
         self.usual = [*self.usual, *losses][-_USUAL_STEPS:]
 
     def applied(self, loss: float, spike: Spike | None) -> None:
@@ -370,7 +370,7 @@ def window_of(step: int, spike: Spike, windows: Sequence[tuple[int, int]], reaso
 
 
 def divergence_rule(rules: Anomalies) -> Spike:
-    """Return the rollback after a divergence, as that of a spike in its last step."""
+    """Return a rule with which a divergence is rolled back like a spike in its last step."""
     return Spike(action="rollback", back=2 * rules.patience, ahead=0)
 
 

@@ -6,8 +6,8 @@ restart, step 40 fails again with the same error. At the next start, rank 0 deci
 
 The records are small files in the run folder, which docs/format.md describes. Rank 0 reads them at
 each start and tells the other ranks. A decision is never revoked, so every later restart and replay
-leaves out the same steps. Where the launcher can move a rank, a step is skipped only after it has
-seen the failure follow the data (I22).
+leaves out the same steps. If the launcher can move a rank to other hardware, a step is skipped only
+once the launcher has seen the failure follow the data and not the hardware (I22).
 """
 
 from __future__ import annotations
@@ -54,9 +54,7 @@ WAITED_STEPS = 256
 
 
 class _Decisions(Struct):
-    """The decisions, and the last step after which the state must be scanned to find out which
-    update makes it non-finite.
-    """
+    """The steps to skip, and the last step for which `BadSteps.request_nan_scan` has asked."""
 
     skips: list[Skip] = []
     check_until: int = 0
@@ -89,7 +87,7 @@ class BadSteps:
 
     @cached_property
     def _decisions(self) -> _Decisions:
-        """Only a rank that joins a running job reads this itself."""
+        """The decisions. `enter` sets them, so only a rank that joins a running job reads files."""
         return self._read()
 
     @property
@@ -108,9 +106,9 @@ class BadSteps:
         return bool(self._limit or self.skips)
 
     def enter(self, exchange: Exchange, generation: int, step: int) -> None:
-        """Learn the decisions, and skip a step after `step` that has now failed twice.
+        """Get rank 0's decisions, which may newly skip a step that has failed twice.
 
-        Call on all ranks.
+        Call on all ranks, with the restored step.
         """
         self._generation = generation
         self._rank = exchange.rank
@@ -121,7 +119,7 @@ class BadSteps:
         )[0]
 
     def expect_failure(self, last_step: int) -> None:
-        """Note that an earlier start has failed some time after this step."""
+        """Note that an earlier start has failed after this step, so that `end_step` waits."""
         self._waits_until = (
             last_step + WAITED_STEPS if self._limit and torch.cuda.is_available() else 0
         )
@@ -136,7 +134,7 @@ class BadSteps:
         """Note that the host has queued all of a step.
 
         A kernel's error is raised by whichever call next waits for the device, perhaps steps later.
-        So a restart waits after each step, and only the right one fails twice.
+        After a restart, the host therefore waits after each step, so that the right step is blamed.
         """
         if 0 < self.computing <= self._waits_until and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.current_stream().synchronize()
@@ -334,7 +332,7 @@ def _arrays(batches: Sequence[Any]) -> dict[str, Any]:
     plain = [
         {"indices": batch.indices} if isinstance(batch, FailedBatch) else batch for batch in batches
     ]
-    # Such as a tokenizer's BatchEncoding.
+    # Convert mappings that pytree would not enter, such as a tokenizer's BatchEncoding.
     plain = [dict(batch) if hasattr(batch, "keys") else batch for batch in plain]
     found, room = {}, MAX_KEPT_BYTES
     for path, leaf in tree_flatten_with_path(plain, is_leaf=_is_flat_list)[0]:

@@ -1,4 +1,4 @@
-"""Apply `batch_scaling` to a run's optimizers."""
+"""Scale the learning rates when the option `batch_scaling` has changed the global batch."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """`unbroken check`: find out in a few steps whether a script resumes to the same bits.
 
 The script trains in a scratch folder, which is copied half-way. New processes resume from the copy.
-If they end elsewhere, a second resume from the same copy tells lost state, which gives the same
-wrong result twice, from nondeterminism, which does not. `check_noise.py` handles a job with both.
+If their results differ, a second resume starts from the same copy. Lost state gives the same wrong
+result twice, and nondeterminism does not. `check_noise.py` handles a job with both. Each execution
+of the script is a *trial*, and the uninterrupted one is called `whole`.
 
 An attached program is resumed with its launch record, among the files that the uninterrupted run
 has left, as after a failure in its last step. It must then leave the same files.
@@ -50,7 +51,7 @@ POLL_S = 0.1
 PARENT_WAIT_S = 10.0
 """How long a command may go on after its ranks have saved the trial's last step and exited."""
 FAILED_PARENT_WAIT_S = 60.0
-"""Likewise if they have exited by themselves. The launcher may still be diagnosing a failure."""
+"""The same limit if the ranks have exited by themselves. The launcher may still be diagnosing."""
 
 USAGE_EXIT_CODE = 2
 
@@ -124,7 +125,8 @@ def check(
 
     Args:
         command: The arguments of `unbroken run`: launcher flags, the script and its arguments.
-        steps: How many steps to train. With None, an attached job is open-ended.
+        steps: How many steps to train. With None, an attached job is open-ended: it trains on, for
+            a limited time, to include the end of an epoch, an evaluation and a save.
         say: Receives progress messages.
         scratch: Where to create the temporary folders. They need room for about eleven checkpoints.
 
@@ -318,11 +320,11 @@ def _unsaved(*trials: Trial) -> list[str]:
 
 
 def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]], bool]) -> None:
-    """Run the script.
+    """Run the script for one trial.
 
-    A run stops by itself. A script that only saves is stopped once the steps of one of its folders
-    are enough. So is a parent that outlives its ranks, as when it waits on a pipe for the result of
-    a finished training.
+    A script that has opened a run stops by itself. One that saves through `Store` or DCP is stopped
+    once `is_enough` accepts the saved steps of one of its folders. A parent that outlives its ranks
+    is stopped too, as when it waits on a pipe for the result of a finished training.
     """
     environment = os.environ | _NO_TRACKERS | {TRIAL: msgspec.json.encode(trial).decode()}
     with tempfile.TemporaryFile("w+", errors="replace") as errors:
@@ -381,7 +383,10 @@ def _has_finished(trial: Trial) -> bool:
 
 
 def _describe_failure(trial: Trial, exit_code: int) -> str:
-    """An attached script has no code for our resume, and the others may have."""
+    """Return the message for a failed trial. Only the uninterrupted trial has `copies`.
+
+    An attached script has no code for our resume, so a failed resume is then blamed on unbroken.
+    """
     if trial.copies:
         return REFUSED if exit_code == USAGE_EXIT_CODE else FAILED_WITHOUT_RESTART
     text = FAILED_IN_OUR_RESTORE if trial.files else FAILED_AFTER_RESTART

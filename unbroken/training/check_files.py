@@ -1,7 +1,8 @@
 """Compare a program's own files between the trials of `unbroken check`.
 
-Logs and checkpoints also hold times, which differ in every run. So a file is split into items, and
-counts as different only if two resumes agree on an item that the uninterrupted run lacks.
+A trial is one execution of the program: the uninterrupted one, or a resume. Its logs and
+checkpoints also hold times, which always differ. So a file is split into items, such as lines, and
+counts as different only if two resumes agree on an item that the uninterrupted trial lacks.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ def different_files(whole: Contents, *resumed: Contents) -> list[str]:
     found = []
     for path, items in whole.items():
         others = [contents.get(path, {"no file"}) for contents in resumed]
+        # An original item is in no resume, and all resumes share an item that is new.
         if items.difference(*others) and set.intersection(*others) - items:
             found.append(path)
     return sorted(found)
@@ -44,7 +46,7 @@ def different_files(whole: Contents, *resumed: Contents) -> list[str]:
 def _items(path: str) -> set[str]:
     with open(path, "rb") as file:
         head = file.read(MAX_TEXT_BYTES)
-    # Equal values have many pickles, depending on which of them are one object.
+    # Pickles are not compared: equal values give other bytes if some of them are one object.
     if head.startswith(b"\x80"):
         return set()
     if head.startswith(b"PK") and zipfile.is_zipfile(path):

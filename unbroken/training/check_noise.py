@@ -1,4 +1,4 @@
-"""Find lost state in a job whose kernels are nondeterministic.
+"""Find lost state for `unbroken check` in a job whose kernels are nondeterministic.
 
 Two resumes from one checkpoint differ only by noise. Lost state puts both much further from the
 uninterrupted run. The differences are added up for each part of the state, because those of a
@@ -16,7 +16,9 @@ from unbroken.training.recomputed import CLOSE_STEPS
 
 _TRAINED = ("/model/parameters", "/model/buffers", "/optimizer/state")
 _UNROUNDED = ("/rng", "/counters/samples")
-"""Other values, such as a running loss, may differ by any share, and count through their effect."""
+"""State that rounding cannot change. Values in neither tuple, such as a running loss, may differ by
+any share, and count only through their effect on the trained state.
+"""
 
 
 def beyond_noise(
@@ -24,7 +26,8 @@ def beyond_noise(
 ) -> tuple[int | None, list[str]]:
     """Return the first step at which two resumes from `middle` have lost state, and what differs.
 
-    The first three arguments are run folders. A later step has more noise, so it shows less.
+    The first three arguments are the run folders of the uninterrupted run and of the two resumes.
+    Only the first few steps are compared, because the noise grows with each.
     """
     runs = reference, resumed, again = [open_run(folder) for folder in (whole, first, second)]
     common = set.intersection(*({one.step for one in run.steps()} for run in runs))

@@ -346,7 +346,7 @@ class RunConfig:
         boolean,
         "After a failure, save the last finished step from the ranks that still hold it.",
     )
-    # Not a time, which would differ between ranks and in a replay.
+    # This takes no duration, which would select other steps on each rank and in a replay.
     milestone_every: int | None = option(
         None,
         to_steps,
@@ -488,7 +488,7 @@ class RunConfig:
         "usable. The certificate records it.",
     )
 
-    # These are no options.
+    # The remaining fields are not options. `configure` derives them.
     is_paced: bool = field(default=False, compare=False)
     """`lose_at_most` is unset, so the size and the speed of the storage set the interval, and
     training never waits for a write.
@@ -514,9 +514,9 @@ class RunConfig:
         )
 
     def _unverified_steps(self) -> int:
-        """Return how far a finding of `verify` may go back.
+        """Return how many steps a rollback may go back after `verify` has found a corruption.
 
-        External loops are configured with the ring.
+        `reduce == "ring"` stands for a script's or framework's loop, which is configured with it.
         """
         if not self.verify:
             return 0
@@ -617,14 +617,14 @@ def _describe_origin(found: Found) -> str:
 
 
 def require_valid_options() -> None:
-    """Raise ValueError for a wrong variable or key, which a worker finds only after the set-up."""
+    """Raise ValueError for a wrong variable or key, which a worker would find only after set-up."""
     with contextlib.suppress(MissingExtra):  # the command may use another interpreter
         configure(None, None, Options())
 
 
 def startup_variables_warning() -> str:
     """Return the start-up warning about unknown UNBROKEN_* variables, or ""."""
-    # The launcher has said it.
+    # Under our launcher, the launcher has already given this warning.
     return (
         ""
         if environment("UNBROKEN_LAUNCH_FILE")
@@ -655,9 +655,9 @@ class OptionsInForce(Struct, frozen=True, kw_only=True):
 
 
 def options_in_force(environment: dict[str, str]) -> OptionsInForce:
-    """Options of runs and of the launcher as a script that gives none would get them.
+    """Return the options of runs and of the launcher, as a script that passes none would get them.
 
-    ValueError if one is wrong.
+    Raises ValueError if an option is wrong.
     """
     tables, file = (RUN, LAUNCH), read_file(find_file())
     rows = [

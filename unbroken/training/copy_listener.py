@@ -1,4 +1,4 @@
-"""Rank 0's thread that logs the agent's news of the copy, whatever the training thread does."""
+"""Log the agent's messages about the run's copy, the second location that `copy_to` names."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from unbroken.training.settings import RunSettings
 
 
 class CopyListener:
-    """Sleeps on a connection of its own, so a step pays nothing for it."""
+    """A thread on rank 0 that logs those messages, whatever the training thread is doing.
+
+    It sleeps on a connection of its own, so a step pays nothing for it.
+    """
 
     def __init__(self, settings: RunSettings) -> None:
         self._settings = settings
@@ -21,7 +24,7 @@ class CopyListener:
         self._listening: tuple[AgentClient, threading.Thread] | None = None
 
     def start(self, agent_id: str) -> None:
-        """Listen to this agent, if there is a copy. Call again when the agent may be another."""
+        """Listen to this agent, if `copy_to` is set. Call again if the agent may have changed."""
         settings = self._settings
         if not settings.config.copies_to:
             return

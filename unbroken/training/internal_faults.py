@@ -1,4 +1,7 @@
-"""Tell a bug of unbroken from an error that belongs to the script, the device or another rank."""
+"""Tell a bug of unbroken from an error that belongs to the script, the device or another rank.
+
+A bug of unbroken should only turn off the part that raised it, and not end the job (I33).
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,9 @@ def is_own_fault(error: Exception) -> bool:
 
 
 def is_fault_of_snapshot(error: Exception) -> bool:
-    """Like `is_own_fault`. The plain command would not have needed a snapshot's memory either."""
+    """Like `is_own_fault`, for an error during a snapshot.
+
+    A lack of memory counts too, because the job would not have needed that memory without unbroken.
+    """
     lacks_memory = isinstance(error, MemoryError) or kind_of_exception(error) in _MEMORY_KINDS
     return is_own_fault(error) or (lacks_memory and not isinstance(error, UnbrokenError))

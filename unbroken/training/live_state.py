@@ -24,12 +24,14 @@ from unbroken.training.progress import Counters
 
 
 class LiveState:
-    """Everything of one rank that is saved.
+    """The live objects of one rank that a snapshot saves. The loop's driver creates this object.
+
+    A snapshot holds their `pieces`, and `facts` about the job, such as library versions.
 
     Attributes:
         state: The models, optimizers, random generators and extras.
         source: The data, with its position.
-        done: The keys that `once` has used.
+        done: The keys that `run.once` has used.
         differences: Which pieces differ between ranks on purpose.
     """
 
@@ -46,6 +48,7 @@ class LiveState:
     def stored_pieces(self, counters: Counters, *, cautious: bool = False) -> list[Item]:
         """Return everything that a snapshot holds.
 
+        With `cautious`, pieces that may have begun to differ between ranks are saved per rank too.
         Raises TypeError for a value that cannot be stored.
         """
         items = [*self.pieces(counters), *self.facts()]
@@ -59,10 +62,7 @@ class LiveState:
         ]
 
     def loop_pieces(self, counters: Counters) -> list[Item]:
-        """Return those of `pieces` that belong to no model or optimizer.
-
-        See `TrainingState.loop_items`.
-        """
+        """Return those of `pieces` that belong to no model or optimizer, such as a scheduler's."""
         return [
             *self.state.loop_items(
                 self._position(counters), counters.as_dict(), self.source.state()
@@ -126,7 +126,11 @@ class LiveState:
 
 
 def fact_items(facts: Mapping[str, Any]) -> list[Item]:
-    """Pieces for `{pointer: (value, role, scope, layer)}`: captured once, at the start."""
+    """Return the pieces for `{pointer: (value, role, scope, layer)}`, marked as read at the start.
+
+    The role is "compared" if a resume compares the value with its own, and otherwise "recorded".
+    The scope is "logical" for a value of the whole job, and "rank" for one rank's own.
+    """
     items: list[Item] = []
     for pointer, (value, role, scope, layer) in facts.items():
         items += flatten(

@@ -1,5 +1,4 @@
-"""The keys of `run.once`, saved in checkpoints so that a restart does not repeat their side
-effects.
+"""Save the keys of `run.once` in checkpoints, so that a restart repeats none of its actions.
 
 They are stored in rank 0's own piece `/once`, and only if there are any. They do not affect the
 state root, by which runs are compared.

@@ -1,4 +1,4 @@
-"""Install metered hooks on the optimizers' steps."""
+"""Install hooks around `optimizer.step()` whose time counts as unbroken's overhead (I30)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Switch:
 def before_each_step(hook: Callable[..., Any], switch: Switch) -> RemovableHandle:
     """Call `hook` before the step of any optimizer, outside the graph of a compiled one.
 
-    There it is called also while it is off.
+    In a compiled step, the hook is called even while `switch` is off.
     """
     measured = uncompiled(hook)
 
@@ -42,7 +42,8 @@ def after_each_step(
 ) -> RemovableHandle:
     """Call `hook` after the step of one optimizer, or of any.
 
-    A compiled step traces it, also while it is off. The meter's clock would break that graph.
+    A compiled step traces the hook, even while `switch` is off. The hook is not metered there,
+    because reading the clock would break the graph.
     """
     measured = metered(hook)
 

@@ -2,9 +2,9 @@
 
 It runs only in a job with spares.
 
-Step times cannot show who is slow, because all ranks wait for that one inside their forward and
+Step times cannot show who is slow, because all ranks wait for the slowest inside their forward and
 backward passes. A thread therefore samples where the training thread is. On an accelerator the host
-only queues work, so a fixed matrix product is timed there as well.
+only queues work, so a fixed matrix product, the *probe*, is timed there as well.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class PaceMeter:
     def stepped(
         self, device: torch.device, step: int, total_steps: Callable[[], int | None], write_s: float
     ) -> None:
-        """Report to the launcher once a window is full.
+        """Count a step, and report to the launcher after each window of at least `WINDOW_S`.
 
         Windows end with a step, so that those of all ranks cover the same work.
         """
@@ -108,7 +108,7 @@ class PaceMeter:
         self, window_s: float, device: torch.device, steps_left: int | None, write_s: float
     ) -> None:
         if device.type != "cpu":
-            # No memory, timing or autocast. A broken device fails in the next step.
+            # The device may lack memory, timers or autocast. A broken one fails in the next step.
             with contextlib.suppress(RuntimeError, AssertionError):
                 self._time_device(device)
         pace = Pace(
@@ -124,7 +124,7 @@ class PaceMeter:
         self._num_samples = 0
         self._num_own = 0
         self._num_steps = 0
-        # The launcher answers in a thread, but its host may be the slow one.
+        # Training must not wait for the launcher's answer, because its host may be the slow one.
         threading.Thread(
             target=link.tell, args=(link.Paced(int(environment("RANK", "0")), pace),), daemon=True
         ).start()

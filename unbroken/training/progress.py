@@ -40,7 +40,7 @@ class Counters:
     applied: int = 0
     skipped: int = 0
     watch: Watch = field(default_factory=Watch)
-    # [step, units after it] under `batch_scaling`.
+    # Each change of the global batch under `batch_scaling`: [step, units per step after it].
     resizes: list[list[int]] = field(default_factory=list)
 
     def advance(self, applied: Applied) -> None:
@@ -60,7 +60,7 @@ class Counters:
             "applied": self.applied,
             "skipped": self.skipped,
         }
-        # A resumed step keeps its state root.
+        # A resize at the current step is left out, so that the resumed step keeps its state root.
         if resizes := [resize for resize in self.resizes if resize[0] < self.step]:
             counted["resizes"] = resizes
         kept = self.watch.as_dict()

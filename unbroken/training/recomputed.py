@@ -1,10 +1,12 @@
-"""Compare the steps that a restart recomputes with the journal.
+"""Compare the steps that a restart recomputes with the journal, to find state that was lost.
 
-A step that was interrupted is compared by `rescue/first_results.py`.
+For example, a job fails in step 13 and resumes from step 10. The journal has the losses and batch
+digests of the *first attempt* at steps 11 and 12, and rank 0 compares the new ones with them. The
+interrupted step 13 is compared by `rescue/first_results.py`.
 
 With deterministic kernels, any difference means lost state. With others, the batches must still be
-equal. So must the random generators, and the losses must be close, until rounding has had time to
-grow.
+equal. In the first `CLOSE_STEPS` steps, before rounding errors have grown, the random generators
+must be equal too, and the losses close.
 """
 
 from __future__ import annotations
@@ -32,10 +34,10 @@ from unbroken.training.progress import Applied
 WAIT_S = 10.0
 POLL_S = 0.2
 MAX_READS = 4
-"""By `compare`, which reads at most once per step."""
+"""How often `compare` may read the journals again. It reads at most once per step."""
 
 MAX_GENERATIONS = 32
-"""A restart reads the journals of at most this many earlier ones."""
+"""A restart reads the journals of at most this many earlier generations."""
 
 CLOSE_STEPS = 3
 
@@ -74,9 +76,11 @@ def batches_of(units: Iterable[str]) -> str:
 
 
 class Comparison(Struct, frozen=True, kw_only=True):
-    """A step beside its first attempt. For `equal` and `close`, see `events.Compared`.
+    """How a recomputed step compares with its first attempt.
 
     Attributes:
+        equal: The results that are bit-identical, of "batch", "loss" and "state".
+        close: The results that differ no more than nondeterministic kernels explain.
         differing: The first result that differs, such as "loss", or "".
         evidence: Whether that is the "batch", or a "result" of it. It is "" if the difference says
             nothing against the restore, as when only a generator has other numbers to come.
@@ -102,7 +106,7 @@ class RecomputedSteps:
     Attributes:
         rounded_step: The first step that has differed by rounding alone, or 0.
         generation: The generation of the first attempt that `compare` has used last.
-        tried: The steps of the last start that has ended at a difference, if there is one.
+        tried: The journalled steps of the last start that has stopped because a step differed.
     """
 
     def __init__(
@@ -147,7 +151,8 @@ class RecomputedSteps:
                     if halt.discards:
                         self.tried = {r.step: r for r in records if isinstance(r, StepRecord)}
                     continue
-                # Such as another batch split. This start has the snapshot's settings again.
+                # A start in between may have had other settings, such as another batch split. This
+                # start has the snapshot's settings again, so those steps cannot be compared.
                 has_other_settings |= generation != plan.stored_generation and any(
                     is_inexact(one.differences) for one in head if isinstance(one, BeginRecord)
                 )
@@ -171,7 +176,7 @@ class RecomputedSteps:
             parts: The names of the parts of a `PartedDigest` that are compared, or None if the
                 digests are those of batches.
         """
-        # Nothing else checks the state that such a loop hides.
+        # Only this comparison checks the hidden state of a loop with parts, so it is worth a wait.
         if parts and step == self._plan.step + 1:
             self.wait_for(step)
         if step not in self._before and not self._is_complete and self._reads_left:
@@ -192,6 +197,7 @@ class RecomputedSteps:
             return Comparison(equal=(*known, *same_loss))
         number = step - self._plan.step
         if self._may_round and before.status == applied.status:
+            # The batch must be equal in every step, and the generators in the first few.
             exact_parts = parts and parts[: _UNROUNDED_PARTS if number <= CLOSE_STEPS else 1]
             differing = _differing(*units, exact_parts)
             if not differing and _is_loss_close(before.loss, applied.loss_bits, number):
@@ -216,7 +222,10 @@ class RecomputedSteps:
     def is_noise(
         self, step: int, applied: Applied, found: Comparison, parts: Sequence[str] | None
     ) -> bool:
-        """Return True if the step differs by itself: from the start that was `tried`, too."""
+        """Return True if nondeterminism explains the difference `found`.
+
+        Lost state would give the same wrong result as in the earlier start that `tried` holds.
+        """
         if (tried := self.tried.get(step)) is None:  # that start has differed in an earlier step
             return True
         units = fold_digests(tried.units), fold_digests(applied.units)

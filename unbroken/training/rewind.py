@@ -2,10 +2,11 @@
 restart.
 
 Such code must run again, because it may create things that no checkpoint holds. But the checkpoint
-already includes its changes to the training state.
+already includes its changes to the training state. For example, code that halves the learning rate
+at the start of an epoch would halve it twice after a resume in the middle of that epoch.
 
 A copy of the whole state would take 112 GB of host memory for LoRA on a 7B model with 8 GPUs, and
-such code rarely writes a large tensor. Those are therefore only fingerprinted. One that does change
+such code rarely writes a large tensor. Large tensors are therefore only hashed. One that changes
 is read again from the snapshot or checkpoint that the run resumed from.
 """
 
@@ -46,7 +47,7 @@ _NO_SOURCE = RestoreSource({}, lambda _: nullcontext({}))
 
 
 class Rewind:
-    """Remembers this rank's training state until `apply` is called.
+    """Remembers this rank's training state. Create it before the repeated code, and `apply` after.
 
     Whatever `source` does not hold is copied to host memory.
     """

@@ -1,4 +1,4 @@
-"""When `Run` steps learning-rate schedulers."""
+"""Check the learning-rate schedulers of a run, and warn of likely mistakes in their use."""
 
 from __future__ import annotations
 

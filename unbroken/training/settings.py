@@ -1,4 +1,4 @@
-"""What a session's parts must know about the run, and never change."""
+"""The read-only settings of a run, which all parts of a session share."""
 
 from __future__ import annotations
 
@@ -12,17 +12,21 @@ from unbroken.training.config import RunConfig
 
 TORCH_NORM = 2
 INTEGER_NORM = 3
-"""The stored numbers of the two ways to compute a gradient norm."""
+"""The values of `clip_version` for `grad_norm="torch"` and `grad_norm="sharded"`."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunSettings:
-    """A recovery replaces these whole, once it knows the run's folder, branch and stored options.
+    """The folder, options and device with which this rank trains a run.
+
+    A recovery replaces the whole object, once it knows the run's folder, branch and stored options.
 
     Attributes:
-        is_followed: An external loop divides the work and reduces the gradients.
-        num_units, clip_version, stored_interleave, lr_factor: Taken from the options that the run
-            was created with.
+        is_followed: A script's or framework's loop, and not `Run`, divides the work and reduces the
+            gradients.
+        num_units, clip_version, stored_interleave, lr_factor: The units per step, the kind of
+            gradient norm, how many ranks deal units round-robin, and the learning-rate factor of
+            `batch_scaling`. They follow from the options that the run was created with.
     """
 
     directory: str

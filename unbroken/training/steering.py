@@ -1,4 +1,4 @@
-"""Rank 0's side of `--steer`.
+"""Rank 0's side of `--steer`, which adapts the snapshot interval and the `verify` share to risks.
 
 A thread consults `health.job.advisor` in a child process, and the training loop picks up finished
 decisions.
@@ -41,9 +41,10 @@ _FIRST_STALLS = 3
 
 
 class _History(Struct, frozen=True, kw_only=True):
-    """What outlives a restart.
+    """What steering keeps across restarts, in `HISTORY_FILE`.
 
-    `attempt` is the launcher's latest, and `stalls_s` are the latest snapshot stalls.
+    `attempt` is the launcher's latest attempt. `stalls_s` are the times for which the latest
+    snapshots have held up training.
     """
 
     run_id: str
@@ -61,7 +62,9 @@ class Steering:
     The loop only appends to `timings` and calls `take`, neither of which can block.
 
     Attributes:
-        verify_ppm, distrusted: The standing requests, for `Flags`.
+        verify_ppm, distrusted: The `verify` share in parts per million, and the step to roll back
+            before, or 0. Rank 0 sends both to the other ranks in its `Flags`.
+        longest: The run's own checkpoint interval, which is the limit for the advisor's.
     """
 
     def __init__(
@@ -88,7 +91,8 @@ class Steering:
     def take(self) -> tuple[Decision, bool] | None:
         """Return the next decision, if any, and whether it is new.
 
-        An earlier generation's still stands, without its precautions.
+        An earlier generation's decision is not new. It still applies, except for the snapshot or
+        rollback that it has asked for.
         """
         if not self._decisions:
             return None
@@ -109,7 +113,7 @@ class Steering:
             self._decisions.append((history.decision, False))
         self._timings.stalls_s.extendleft(reversed(history.stalls_s))
         while not self._closing.wait(_POLL_S):
-            # The next start may fail before any snapshot.
+            # Store the first stalls at once, because the next start may fail before any snapshot.
             if len(history.stalls_s) < min(len(self._timings.stalls_s), _FIRST_STALLS):
                 history = self._store(replace(history, stalls_s=tuple(self._timings.stalls_s)))
             now_s = unix_time(self._settings.clock)
@@ -144,7 +148,7 @@ class Steering:
     def _store(self, history: _History) -> _History:
         with contextlib.suppress(OSError):  # then only a restart forgets it
             if not self._path.parent.is_dir():
-                # Never the run folder itself, which the user may have removed.
+                # The run folder itself is not created, because the user may have removed it.
                 for folder in reversed(self._path.parents[:3]):
                     folder.mkdir(exist_ok=True)
             write_json(self._path, history)

@@ -37,7 +37,7 @@ def start_facts(
     need.
 
     Args:
-        max_steps: See `Driver`.
+        max_steps: The step at which the trainer ends at the latest, by its own count, if known.
         origin: The checkpoint that the run was created from, if any.
     """
     facts: dict[str, Any] = {
@@ -57,7 +57,7 @@ def start_facts(
     if max_steps and not is_imported:
         first = (origin or {}).get("step") or 0
         facts |= {"total_steps": max_steps - first, "may_end_early": True}
-    # Otherwise the process was not started for this run.
+    # A process that is interactive, or has opened a run before, was not started for this run.
     if next(_starts) == 0 and not hasattr(sys, "ps1"):
         launcher = environment("UNBROKEN_LAUNCHER_PID")
         facts["launched_s"] = settings.clock.monotonic() - process_age_s(
@@ -128,7 +128,7 @@ class EvaluationTimer:
             end_s - began_s - self._step_s
             for began_s, end_s in itertools.pairwise([self._since_s, *ends_s])
         ]
-        # That is the last meeting's boundary.
+        # The first pause includes the save at the last meeting's boundary.
         pauses_s[0] -= spent_s[Phase.SAVE] - self._spent_s[Phase.SAVE]
         marked_s = spent_s[Phase.EVAL] - self._spent_s[Phase.EVAL]
         self._spent_s = spent_s.copy()
@@ -139,7 +139,7 @@ class EvaluationTimer:
 
 
 class Timings:
-    """The recent step times, snapshot stalls and checkpoint writes.
+    """When recent steps ended, how long snapshots stalled training, and how long writes took.
 
     Another thread may call `observed`.
     """

@@ -1,5 +1,7 @@
-"""The worker's side of hang detection: the heartbeat page, a thread that sends samples, and signal
-handlers that dump stacks and exit.
+"""The worker's side of hang detection. The watchdog itself runs in the node's agent.
+
+The rank writes its progress to a shared page, the *heartbeat*. If the rank is late, the watchdog
+asks a thread here for samples of the training thread. Signal handlers dump the stacks and exit.
 """
 
 from __future__ import annotations
@@ -91,7 +93,11 @@ class WatchdogClient:
 
 
 def _launcher_reports() -> bool:
-    """A framework's workers may be on other hosts, or be restarted without the launcher."""
+    """Return True if the launcher will report a hang, so that the watchdog need not.
+
+    It may not for workers that a framework manages: they may be on other hosts, or be restarted
+    without the launcher.
+    """
     training = nearest_training()
     is_managed = training is not None and training.attachment.is_managed
     return bool(environment("UNBROKEN_LAUNCH_FILE")) and not is_managed

@@ -1,4 +1,4 @@
-"""Our own process group, and what the ranks tell each other through it.
+"""unbroken's process group, apart from the script's, and what the ranks send through it.
 
 Start at `exchange.py`. Collectives are matched by their order, so all ranks make the same calls.
 """

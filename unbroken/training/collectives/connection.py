@@ -1,7 +1,7 @@
 """Private process groups that fail on all ranks when one rank drops them.
 
-Gloo does this by itself, because dropping a group closes its sockets. NCCL and its relatives behave
-differently:
+`Exchange` drops its groups after an error, so that no peer waits for this rank until a timeout.
+With Gloo, that closes the sockets and is enough. NCCL and its relatives behave differently:
 
     NCCL                                   Consequence
     -------------------------------------  ---------------------------------------------------------
@@ -106,7 +106,7 @@ class MonitoredConnection(Connection):
         self._threads: list[threading.Thread] = []
         self._start(self._watch_groups)
         poll_s = min(MAX_STORE_POLL_S, max(POLL_S, world_size / STORE_POLLS_PER_S))
-        self._start(partial(self._watch_store, poll_s))  # apart, because the store may hang
+        self._start(partial(self._watch_store, poll_s))  # a second thread, as the store may hang
 
     def check(self) -> None:
         for group in self.groups:
@@ -183,7 +183,7 @@ def new_group(
     name = dist.get_default_backend_for_device(device).upper()
     if name == "GLOO":
         return dist.ProcessGroupGloo(store, rank, world_size, timeout)
-    # Read by the constructor.
+    # The group's constructor reads these environment variables.
     with temporary_environment("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"), binding_groups_to(device):
         if name not in dist.Backend._plugins:  # torch's own, before 2.14: NCCL, XCCL
             return getattr(c10d, f"ProcessGroup{name}")(
@@ -257,8 +257,8 @@ def _options(name: str, timeout: datetime.timedelta, is_light: bool) -> Any:
     if name == "NCCL" and is_light:
         options.config.min_ctas = options.config.max_ctas = 1
     elif name == "NCCL" and not environment("TORCH_NCCL_USE_COMM_NONBLOCKING"):
-        # Or an abort may wait forever for a peer that died while connecting. Torch no longer
-        # chooses this mode by itself, after random hangs with NCCL 2.26.
+        # In blocking mode, an abort may wait forever for a peer that died while connecting. Torch
+        # does not choose non-blocking mode by itself, because of random hangs with NCCL 2.26.
         options.config.blocking = 0
     return options
 

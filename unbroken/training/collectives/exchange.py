@@ -1,7 +1,7 @@
 """Collectives on private process groups that can be rebuilt without restarting the process.
 
-A failed attempt drops the groups, so peers fail promptly instead of timing out. All ranks can then
-create new groups under a new name in the same store.
+After a failure, a rank drops its groups, so peers fail promptly instead of timing out. All ranks
+can then create new groups under a new name in the same store.
 
 NCCL's buffers take device memory that a full job does not have: hundreds of MB for a communicator,
 and gigabytes once it has run an all-to-all. Bulk data in host memory therefore travels over Gloo,
@@ -100,11 +100,13 @@ class Exchange:
     before their results change any state. The other collectives wait for the device and check their
     results.
 
+    A *part* is an exchange among some of the ranks, like a subgroup in torch.distributed.
+
     Args:
         device: Where the collectives' tensors are.
         timeout_s: The limit for one collective.
-        is_light: It carries only small messages, from one thread. On an accelerator it then has one
-            communicator with one channel, and its parts are on the hosts.
+        is_light: The exchange carries only small messages, from one thread. On an accelerator it
+            then has one communicator with one channel, and its parts use Gloo on the hosts.
 
     Attributes:
         store: With several ranks, a key-value store for messages outside collectives. Renewed with
@@ -146,7 +148,8 @@ class Exchange:
         made._root_store = store
         made.rank = rank
         made.world_size = world_size
-        # It is connected in the middle of training, when its members may be in different places.
+        # It connects in the middle of training, when its members may be at different points of the
+        # program. They cannot call `prepare_all_to_all` together, so `connect` does that work.
         made._uses_all_to_all = True
         return made
 
@@ -179,7 +182,7 @@ class Exchange:
         return self._lasting_part(members, _HOST)
 
     def _lasting_part(self, members: list[int], device: torch.device) -> Exchange:
-        # It goes into store keys, whose length is limited.
+        # The members are hashed, because this name goes into store keys, whose length is limited.
         which = f"{device.type} of {digest(msgspec.msgpack.encode(members))[:16]}"
         if which not in self._parts:
             made = self._parts[which] = self._new_part(members, device)
@@ -216,14 +219,14 @@ class Exchange:
             self._parts.pop(which).abandon()
 
     def stage(self, stage: Stage) -> Exchange:
-        """Return the `part` that is this rank's group in a stage."""
+        """Return the `part` that is this rank's group in one stage of a staged all-to-all."""
         return self.part(list(stage.members(self.rank)))
 
     def prepare_stages(self, stages: Sequence[Stage]) -> None:
         """Connect the groups of these stages for all-to-alls. Call on all ranks.
 
         An exchange from `among` connects them at their first use instead, because its members may
-        be in different places now.
+        be at different points of the program now.
         """
         if self._root_store is None:
             for stage in stages:
@@ -291,9 +294,9 @@ class Exchange:
         self._device_bytes += max(free_before - free_bytes(self.device), 0)
 
     def _run_each_collective(self) -> None:
-        """NCCL allocates its buffers at the first collective of each kind.
+        """Run one collective of each kind, so that NCCL allocates its buffers now.
 
-        By the first backward pass, torch may have all the memory.
+        By the first backward pass, torch may have taken all device memory.
 
         The gather carries the hosts' addresses. A job on accelerators may never have used Gloo,
         whose default interface is often wrong.
@@ -348,8 +351,8 @@ class Exchange:
 
         Call on all ranks. Free on CPU.
 
-        A rank whose collective was aborted may have passed garbage on. It finds out before it
-        votes, so no peer counts all votes.
+        A rank whose collective was aborted may have passed garbage on. Each rank therefore checks
+        its own connection and then votes in an all-reduce, which lacks the vote of such a rank.
         """
         if self.world_size == 1 or fails_by_itself(self.device):
             return
@@ -435,7 +438,7 @@ class Exchange:
         if self.world_size == 1:
             return row[None]
         words = np.frombuffer(bytearray(row.tobytes() + bytes(-row.nbytes % 8 + 8)), np.int64)
-        words[-1] = ~words.sum()
+        words[-1] = ~words.sum()  # an intact row then sums to -1
         width = (
             len(words)
             if self.device.type == "cpu"
@@ -486,7 +489,8 @@ class Exchange:
     def share(self, value: Any, as_type: Any) -> list[Any]:
         """Gather a JSON-serialisable value from every rank, in rank order.
 
-        Use it for start-up and recovery, not in each step.
+        Each value is decoded as `as_type`. `share(value, int)[0]` is thus a broadcast from rank 0,
+        and `share(None, None)` a barrier. Use it for start-up and recovery, not in each step.
 
         It is safe while gradients of an abandoned step are still in flight.
         """

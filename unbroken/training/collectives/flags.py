@@ -1,6 +1,7 @@
 """The flags that travel with each step, and how those of all ranks are combined.
 
-They are all that a boundary knows about the other ranks, so it needs no collective of its own.
+For example, a rank that has been asked to stop sets `stop`, and all ranks see it after the meeting.
+The flags are all that a boundary knows about the other ranks, so it needs no collective of its own.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ class Flags(Struct, frozen=True, array_like=True):
         agent_lost: The rank has lost its agent.
         poisoned: A step whose state was non-finite, or 0.
         bad_norm: The previous step's clip norm was non-finite.
-        snapshot_sum, replica_sum: Terms that cancel if all ranks have the same newest snapshot, and
-            if its replicas agree.
+        snapshot_sum, replica_sum: Terms whose sums over the ranks are 0 if all ranks have the same
+            newest snapshot, and if its replicas agree. `integrity/checksums.py` computes them.
         verify_ppm: The verification budget that steering asks for, in parts per million, or 0. Set
             by rank 0.
         distrusted: Steering asks for a rollback to before this step, or 0. Set by rank 0.
         regroup: Replacements are ready to join before the next step.
-        shadow_sum: A term that cancels if shadows agree with the ranks that they mirror.
+        shadow_sum: A term whose sum is 0 if shadow ranks agree with the ranks that they mirror.
         memory_deferred: The rank cannot afford an automatic memory snapshot at the coming boundary,
             or has no slot for it.
         storage_slow: Checkpoints follow the default interval only, not the trainer's own saves. Set
@@ -86,7 +87,7 @@ def combine_rows(rows: NDArray[Any]) -> Flags:
 
 
 def as_summands(flags: Flags) -> list[int]:
-    """Return an external loop's flags as integers that an all-reduce can add.
+    """Return the flags of a script's or framework's loop as integers that an all-reduce can add.
 
     A sum cannot carry the earliest `poisoned` step, so it only tells whether there is one.
     """

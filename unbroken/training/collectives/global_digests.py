@@ -1,8 +1,12 @@
 """Compute the state root of a state that is spread over ranks, without gathering a tensor.
 
-Each rank hashes the leaves that it owns (`core.tensors.ownership`), so replicas share the work.
-Only the bytes of leaves that straddle shards travel. One rank per tensor joins the leaf digests,
-and all ranks then learn one digest per tensor.
+A session needs this for a new run's initial state, and after a restore that has resharded it.
+
+A tensor's digest is built from the hashes of its *leaves*, which are 1 MiB blocks of the whole
+tensor. Each rank hashes the leaves that it owns (`core.tensors.ownership`), so replicas share the
+work. Only the bytes of leaves that straddle shards travel. One rank per tensor joins the leaf
+digests, and all ranks then learn one digest per tensor. Only *logical* pieces count: those of the
+whole job, as opposed to one rank's own state.
 """
 
 from __future__ import annotations
@@ -59,12 +63,15 @@ class _Range(NamedTuple):
 
 
 def global_root(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -> str:
-    """Return the state root of what all ranks hold together. See `whole_digests`."""
+    """Return the state root of what all ranks hold together. Call like `whole_digests`."""
     return state_root(whole_digests(exchange, held).values())
 
 
 def require_one_state(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -> ShardMap:
-    """Make the checks of `whole_digests`, which read no data, and return who holds what."""
+    """Raise CheckFailed if replicas differ or shards do not make up their tensor. Reads no data.
+
+    Call on all ranks. Returns which rank holds which shard.
+    """
     logical = [(piece, value) for piece, _, value in held if piece.scope == "logical"]
     shards = _shard_map(exchange, Layout.of(piece for piece, _ in logical))
     _compare_replicas(exchange, shards, {shard_key(piece): value for piece, value in logical})
@@ -115,7 +122,10 @@ def whole_digests(
 
 
 def _is_hashed(tiling: Tiling) -> bool:
-    """The other pieces describe the model. They are the majority, and are only compared."""
+    """Return True for a piece that a resume restores.
+
+    The other pieces describe the model. They are the majority, and are only compared.
+    """
     return tiling.piece.role == "restored"
 
 

@@ -1,8 +1,8 @@
 """A name for this launch of the workers that is the same on all nodes.
 
 torchrun keeps one store across restarts, so process groups need a new key prefix each time, or they
-find the addresses of dead processes. The restart count serves on one node only: each node counts
-its own failures.
+find the addresses of dead processes. The restart count is such a prefix only in a job with one
+node, because each node counts its own failures.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def agree(store: Any, rank: int, world_size: int, timeout_s: float) -> str:
     deadline_s = clock.monotonic() + timeout_s
     while clock.monotonic() < deadline_s:
         proposed = store.get(_CURRENT).decode()
-        # After the read: rank 0 may already have made its next proposal.
+        # Look for the answer after that read, because rank 0 may already have proposed again.
         if store.check([f"{_CURRENT}/{nonce}"]):
             return str(store.get(f"{_CURRENT}/{nonce}").decode())
         if proposed != answered:

@@ -2,7 +2,8 @@
 
 A message travels through small groups of Gloo, because NCCL's first all-to-all takes gigabytes of
 device memory. Each stage corrects one digit of the rank number, and a rank meets only the members
-of its groups.
+of its groups. With two stages of 10 ranks, for example, a message from rank 12 to rank 47 passes
+through a rank that shares one digit with each.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Run an action on all ranks so that either all succeed, or all raise an error that names the
 failed rank.
+
+Otherwise a rank that cannot read a file, for example, would leave the others in a collective.
 """
 
 from __future__ import annotations
@@ -93,6 +95,7 @@ def within_memory(
         (boot_id(), available_memory_bytes() // max(1, need_bytes)), tuple[str, int]
     )
     local = [rank for rank, (host, _) in enumerate(hosts) if host == hosts[exchange.rank][0]]
+    # If n ranks fit into the host's memory, each waits for the rank that is n places before it.
     before = local.index(exchange.rank) - max(1, hosts[local[0]][1])
     store = exchange.store
     key = f"turn {name} of"

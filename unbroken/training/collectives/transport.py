@@ -1,4 +1,8 @@
-"""Read how long this worker's process groups wait, and how long they outlast a network fault."""
+"""Read how long this worker's process groups wait, and how long they outlast a network fault.
+
+The worker reports both to the watchdog and the launcher, so that a short outage restarts nothing
+(I31).
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, MAX_JOB_TIMEOUT_S
 from unbroken.core.restarts.silence import Transport
 
 RETRY_MARGIN = 1.5
-"""Adapters take longer than the nominal time, and a failover begins only after it."""
+"""RDMA adapters retry for longer than the nominal time, and a failover begins only after it."""
 
 
 def job_timeout_s() -> float:
@@ -23,7 +27,7 @@ def job_timeout_s() -> float:
     """
     timeouts_s = []
     for group in _groups():
-        # torch has no public way.
+        # torch has no public way to read a group's timeout.
         with contextlib.suppress(AttributeError, RuntimeError, ValueError):
             for device in group._device_types:
                 timeouts_s.append(group._get_backend(device).options._timeout.total_seconds())
@@ -45,5 +49,5 @@ def _uses_nccl(group: Any) -> bool:
 
 
 def _groups() -> list[Any]:
-    """The training thread may add one meanwhile, so this is a copy."""
+    """Return the script's groups in a new list, because the training thread may add one."""
     return list(c10d._world.pg_map) if dist.is_initialized() else []

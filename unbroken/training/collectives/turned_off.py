@@ -1,7 +1,8 @@
 """The notice that a rank leaves in the store when a bug has turned unbroken off there (I23).
 
-With it, the other ranks can tell their next failed collective from a lost rank. Its key has the
-exchange's token, because a forged notice would keep the job from saving its last step.
+That rank drops unbroken's process group, so the next collective fails on the other ranks. The
+notice tells them that no rank was lost. Its key includes `Exchange.token`, which only the ranks
+know, because a forged notice would keep the job from saving its last step.
 """
 
 from __future__ import annotations
@@ -36,5 +37,5 @@ def has_turned_off(exchange: Exchange) -> bool:
 
 
 def post_notice(exchange: Exchange) -> bool:
-    """Call before the group is dropped. Returns True on the first rank that does."""
+    """Leave the notice, before the group is dropped. Returns True on the first rank to do so."""
     return exchange.store is None or bool(exchange.store.add(_NOTICE + exchange.token, 1) == 1)

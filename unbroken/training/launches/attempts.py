@@ -1,5 +1,8 @@
 """Record the runs that each attempt of a launch opens, so that a restart cannot silently start from
 scratch (I10).
+
+The launcher keeps the list, because it outlives the workers. If attempt 0 has opened `runs/a`, then
+attempt 1 must find a run there, and an empty folder is an error.
 """
 
 from __future__ import annotations
@@ -25,8 +28,8 @@ def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> bool:
     """Name the run that this worker is about to open, and wait while the launcher compares it with
     those of the other Slurm tasks.
 
-    Returns True if another task has asked for it first. The launcher may also kill this process and
-    start one job: see `task_vote.py`.
+    Returns True if another task has asked for the run first. The launcher may also kill this
+    process, and start the tasks again as one job (`cluster/launcher/task_vote.py`).
     """
     opening = link.Opening(os.fsencode(f"{location}\0{lineage}"))
     deadline_s = clock.monotonic() + 4 * node_timeout_s() + REPLY_TIMEOUT_S
@@ -87,6 +90,8 @@ def opened_so_far() -> list[Opened] | None:
 def must_find(directory: str, now: int, opened: Sequence[Opened] | None) -> tuple[int, str]:
     """Return the restart number if `directory` must hold a run (else 0), and the previous attempt's
     folder if different (else "").
+
+    `now` is the current attempt, and `opened` is the result of `opened_so_far`.
 
     A job may open several runs in sequence, as a sweep does. A folder that no earlier attempt
     opened may be new only after this attempt has found the last opened run. Otherwise the working

@@ -1,5 +1,9 @@
 """Choose the branch that a start trains, and create one if `start_from` newly names an older
 checkpoint of the run itself.
+
+For example, `runs/a` has reached step 900, and the user launches it with `start_from="runs/a@500"`.
+Training continues from step 500 on a new branch, which becomes the run's *head*. The later steps
+are kept. Another launch with the same `start_from` continues that branch, and does not go back.
 """
 
 from __future__ import annotations

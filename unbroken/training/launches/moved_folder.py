@@ -1,6 +1,9 @@
 """Find a run whose folder is named after the time of the start, as Hydra's is, and so changes with
 each restart.
 
+For example, the script opens `outputs/10-00-00/run`, and after a restart `outputs/10-05-12/run`.
+The session then opens the first folder again.
+
 Two paths name the same run only if they differ in nothing but such a time. Any other difference may
 be a sweep's next job, which must never continue from another job's state.
 """

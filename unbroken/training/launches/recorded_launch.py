@@ -1,7 +1,7 @@
 """Connect a run to the launch record of its process (`worker/record`).
 
 The session calls these functions when its run opens, reaches a boundary and closes. They tell
-`worker/job_files`, so that a restart can cut the job's logs back to the resumed step. A process
+`worker/job_files`, so that a restart can truncate the job's logs to the resumed step. A process
 without a launcher has no record, and then they do nothing.
 
 Each call goes through `record.call`, which turns the file hooks off meanwhile, and keeps an error
@@ -48,7 +48,7 @@ def changed_inputs(directory: str) -> list[str]:
 
 
 def lacks_launch_record() -> bool:
-    """Return True if an attached program has found no run when its set-up began."""
+    """Return True if this attached program has run its set-up without a run's launch record."""
     record, training = launch_record(), nearest_training()
     is_attached = training is not None and training.is_in_numbered_folder
     return is_attached and record is not None and not record.process.directory
@@ -80,9 +80,10 @@ def has_compared_inputs() -> bool:
 
 
 def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> None:
-    """Record the run, and tell the launcher's file keeper. Call before a collective.
+    """Record the run, and tell the launcher, which backs up the job's files.
 
-    A script that uses `Run` looks after its own files.
+    Call on all ranks, and follow it with a collective and `all_ranks_opened`. `is_own_loop` is
+    False for a script that uses `Run`, which looks after its own files.
     """
     global _kept
     _kept = None
@@ -115,7 +116,7 @@ def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> N
 
 
 def all_ranks_opened() -> None:
-    """Let the other ranks add what the first has not recorded. Call after that collective."""
+    """Let the other ranks add to the launch record. Call once all ranks have left `run_opened`."""
     if record := launch_record():
         record.storage.share_later()
 
@@ -171,7 +172,7 @@ def run_closed() -> None:
 
 
 class _Saved(msgspec.Struct):
-    """A rank's stored state once training has changed a file. Until then, only the lengths."""
+    """What `JobLogs` stores once training has changed a file. Until then it stores only lengths."""
 
     lengths: list[Length]
     files: SavedFiles
@@ -185,6 +186,9 @@ _DECODER: msgspec.msgpack.Decoder[list[Length] | _Saved] = msgspec.msgpack.Decod
 
 class JobLogs:
     """The lengths of the job's own logs and the states of other files, as part of a rank's state.
+
+    If a log had 500 bytes at the snapshot of step 10, a resume from there truncates it to 500
+    bytes, so that the repeated steps are not logged twice.
 
     Create it on all ranks, after the restore.
 
@@ -231,7 +235,7 @@ class JobLogs:
         return msgspec.msgpack.encode(lengths) if lengths else b""
 
     def resume(self) -> None:
-        """Cut the logs, after the last code that a restart repeats.
+        """Truncate the logs to their saved lengths, after the last code that a restart repeats.
 
         Call on all ranks. Only the first call has an effect.
         """
@@ -262,7 +266,7 @@ class JobLogs:
         return Finding.lost(f"the training's temporary file {lost[0]} is gone")
 
     def _await_cuts(self) -> None:
-        """No rank may write before all have cut, and all hosts know which folders are gone."""
+        """Wait until all ranks have truncated their logs, and all hosts see the removed folders."""
         files = self._files
         own = [] if files is None else sorted(files.undo.removed_folders)
         removed = set(chain.from_iterable(self._exchange.share(own, list[str])))

@@ -1,6 +1,10 @@
-"""Apply `same_training.rule.decide` to a start of any driver.
+"""Compare a launch with the one that has trained its run, and resume, warn, refuse or begin anew.
 
-It is asked several times, as the facts become known:
+For example, a user starts a finished run's command again with another learning rate. A resume would
+pass off the stored weights as the new experiment's result, so the launch is refused (I29).
+
+This module collects the differences and words the messages. The decision is that of
+`same_training.rule.decide`, which is asked several times, as the facts become known:
 
     begin_anew_if_untrained()        before the run is chosen
     Relaunch.check()                 after the restore
@@ -114,7 +118,9 @@ class JobFacts:
     """What a driver knows of its job before the restore.
 
     Attributes:
-        hyperparameters, start, sampled_start: See `LaunchSettings`.
+        hyperparameters: The settings that a restore leaves to the script.
+        start: A digest of the initial weights and all rows of the data, if those could be read.
+        sampled_start: A digest of the initial weights and of some rows.
         can_extend: The loop can train on after its end.
         max_steps: The length of the run, counted from its own step 0, if it is known.
     """
@@ -130,7 +136,8 @@ class JobComparison(NamedTuple):
     """How the initial weights and the data differ from the run's, on rank 0.
 
     Attributes:
-        may_refuse: See `Start`.
+        may_refuse: These differences may refuse the launch at once. False for `follow` and `Run`,
+            whose scripts may open a run only to read it.
     """
 
     differences: Sequence[Difference] = ()
@@ -138,7 +145,10 @@ class JobComparison(NamedTuple):
 
 
 class _Assessment(Struct, frozen=True):
-    """What rank 0 has found, so that all ranks decide alike."""
+    """What rank 0 has found. It is sent to all ranks, so that they decide alike.
+
+    `guest` is set if the folder has read another folder's copy, and has not trained a step since.
+    """
 
     progress: Progress = Progress.UNFINISHED
     differences: list[Difference] = []
@@ -199,7 +209,7 @@ class Relaunch:
 
     Args:
         describe_job: Called on rank 0 only.
-        seed: That of torch's generator.
+        seed: The seed of torch's generator.
 
     Attributes:
         takes_over: This process has the run open already, as when a notebook's cell runs again.
@@ -270,7 +280,7 @@ class Relaunch:
         of_ranks = exchange.share(own, _Assessment)
         found = of_ranks[0]
         start = structs.replace(found.start, may_refuse=job.may_refuse)
-        # A scheduler may tell only some of the ranks.
+        # A scheduler may tell only some of the ranks that it has requeued the job.
         if any(one.start.reason is StartReason.REQUEUE for one in of_ranks):
             start = structs.replace(start, reason=StartReason.REQUEUE)
         found = structs.replace(found, start=start)
@@ -397,8 +407,8 @@ class Relaunch:
     def _ignored(self, before: LaunchSettings | None) -> list[Edit]:
         """Return the edited settings that the restore has replaced.
 
-        A script that loads its own checkpoint starts with other values too, so one that training
-        changes counts only beside another command.
+        A script that loads its own checkpoint starts with other values too, so a setting that
+        training changes counts as edited only if the command differs as well.
         """
         found = {edit.name: edit for edit in self._state.edits}
         if before is None:
@@ -410,7 +420,10 @@ class Relaunch:
         return [edit for edit in found.values() if edit.is_constant or is_edited]
 
     def _progress(self, folder: str, lineage: str) -> Progress:
-        """A run without a step has not begun anew if it gets here, so it is only unfinished."""
+        """Return how far the run is.
+
+        A run without a step counts as unfinished, because its chance to begin anew has passed.
+        """
         with contextlib.suppress(UnbrokenError, OSError):
             repository = Repository.open(tier_at(folder), lineage)
             events = last_events(repository.tier, lineage, repository.log.state.generations)
@@ -443,12 +456,18 @@ class Relaunch:
 
 
 def _reason(directory: str, before: LaunchSettings | None) -> StartReason:
-    """A restart that has not trained a step yet is still compared with the launch that has."""
+    """Return why this process has started, as seen from `before`, the launch that has trained.
+
+    A restart of a new launch that has not trained a step yet is thus still compared with `before`.
+    """
     return start_reason(directory) if before is None else reason_after(before.launch)
 
 
 def _other_folder(guest: PendingTakeover, folder: str) -> list[Difference]:
-    """Equal commands can be different trainings, and a new folder asks for a new one."""
+    """Return a difference if the finished run was downloaded from another folder's copy.
+
+    Equal commands can be different trainings, and a new folder asks for a new one.
+    """
     if not guest.is_download:
         return []
     owner = read_owner(tier_at(guest.url))
@@ -469,14 +488,14 @@ def _command_differences(before: LaunchSettings | None, now: LaunchSettings) -> 
         return [Difference(Kind.COMMAND, "the arguments or the files differ")] if is_changed else []
     is_attached = _attachment() is not None
     differences = recorded.command_differences(before, now, may_evaluate=not is_attached)
-    # Alone, another seed may come from the clock.
+    # Another seed counts only beside other differences, because it may come from the clock.
     if differences and (reseeded := recorded.other_seed(before, now)):
         return differences + reseeded
     return differences if is_attached or _is_users_script() else []
 
 
 def _is_users_script() -> bool:
-    """A notebook's kernel or a Ray worker has other arguments at each start."""
+    """Return False for a notebook's kernel or a Ray worker, whose arguments change every time."""
     path = getattr(sys.modules.get("__main__"), "__file__", None)
     return path is not None and not is_in_site_packages(path)
 
@@ -484,7 +503,11 @@ def _is_users_script() -> bool:
 def _setting_differences(
     before: LaunchSettings, now: LaunchSettings, ignored_values: Collection[str] = ()
 ) -> list[Difference]:
-    """A hyperparameter with the value of an ignored setting is that setting, under another name."""
+    """Return the hyperparameters that have changed.
+
+    One whose new value is in `ignored_values` is left out: it is a setting that the restore has
+    replaced, under another name.
+    """
     split = recorded.only_split(before.hyperparameters, now.hyperparameters)
     return [
         Difference(
@@ -581,14 +604,17 @@ def _listed(differences: Sequence[Difference]) -> str:
 
 
 def _attachment() -> Attachment | None:
-    """Return None if the script calls unbroken itself."""
+    """Return the settings of `--attach`, or None if the script calls unbroken itself."""
     training = current_training()
     is_attached = training is not None and training.is_in_numbered_folder
     return training.attachment if training is not None and is_attached else None
 
 
 def _printable_arguments() -> str:
-    """Return those of `unbroken run --attach`, or "". A refusal reaches the journal and alerts."""
+    """Return the arguments of `unbroken run --attach`, or "" if there are none to print.
+
+    Arguments with credentials are withheld, because a refusal reaches the journal and alerts.
+    """
     attachment = _attachment()
     if attachment is None or has_credentials(os.fsencode(attachment.arguments)):
         return ""

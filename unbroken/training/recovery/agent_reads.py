@@ -1,6 +1,7 @@
 """Read pieces of other nodes through this node's agent, which fetches each once for all its ranks.
 
-The ranks map the same memory. See `agent/fetched.py`.
+The eight DDP ranks of a replacement node, for example, all need the same weights from a peer. The
+agent downloads them into shared memory (`agent/fetched.py`), which each rank maps.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from unbroken.snapshot.slots import checksum
 from unbroken.store.pipeline import on_own_cores
 
 PACKET_BYTES = MAX_MESSAGE_BYTES * 3 // 4
-"""For the pieces of one request. The rest is for the holders."""
+"""The room for the list of pieces in one request. The rest is for the list of their holders."""
 
 _Arrived = tuple[Entry, memoryview, str]
 
@@ -31,7 +32,7 @@ def read_through_agent(
     entries: Sequence[Entry],
     holders: Sequence[SnapshotPart],
 ) -> Iterator[_Arrived]:
-    """Yield the pieces that arrive and verify (I3). See `snapshot.reader.SharedRead`."""
+    """Yield each piece that arrives and verifies (I3), with its data and the kind of its source."""
     for packet in _packets(entries):
         pieces = tuple(entry.to_fetch() for entry in packet)
         try:

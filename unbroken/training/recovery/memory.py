@@ -2,9 +2,9 @@
 
 Every piece is verified against its hash from the time of capture (I3).
 
-Large tensors are copied first, and `check_copied` hashes the result on the target device. That one
-hash finds both a corrupt slot and load code that changes a tensor. After a fault, another source
-overwrites them. Everything else is verified before it is used.
+Large tensors are first copied into the live ones, which `check_copied` then hashes on their device.
+That one hash finds both a corrupt slot and load code that changes a tensor. If the slot is corrupt,
+the tensors are loaded again from another source. Everything else is verified before it is used.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def from_own_slot(
     Args:
         snapshot: This node's snapshot.
         rank: This rank.
-        shares: The boxes that it needs.
+        shares: Returns the box (shard) of each sharded tensor that this rank needs.
         root: The state root if the snapshot is committed.
         verifies_first: Verify the large tensors too. Otherwise they are left `unverified`, and the
             caller must call `check_copied` after loading them.
@@ -152,7 +152,7 @@ def require_sound(loaded: Loaded, plan: Plan, rank: int) -> None:
     """Raise Damaged if the model of an uncommitted snapshot has NaN or infinity.
 
     That saves a second restart. The agent scans all of the state before it commits it, and the run
-    goes back if the optimizer's part alone is not finite.
+    goes back if only the optimizer state is not finite.
     """
     if plan.state_root:
         return

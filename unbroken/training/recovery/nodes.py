@@ -95,8 +95,8 @@ class Nodes:
 
     Attributes:
         groups: The ranks of each node, rank 0's node first.
-        followers: The ranks of the other nodes, by the id of their agent. A retired agent (see
-            `Follower`) has none.
+        followers: The ranks of the other nodes, by the id of their agent. A *retired* agent has
+            none: its node was given other ranks, and it only offers its old snapshots.
     """
 
     def __init__(self, exchange: Exchange, directory: str, lineage: str, clock: Clock) -> None:
@@ -160,7 +160,7 @@ class Nodes:
     def connect(self, *, stays: bool = False) -> AgentClient:
         """Connect to this node's agent, starting it if necessary.
 
-        `stays`: this process can outlive another rank.
+        With `stays`, this process tells the agent that it can outlive another rank.
         """
         hello = Hello(
             role="worker",
@@ -184,7 +184,7 @@ class Nodes:
                 first_rank=first_rank,
             )
 
-        # It may have shrunk to one node.
+        # A job of several launchers counts as a cluster even if it has shrunk to one node.
         is_cluster = len(self.groups) > 1 or bool(environment(ROUND_VARIABLE))
         if is_cluster:
             self._on_each_node(lambda: self._dismiss_stale_agents(hello.keeper_pid))
@@ -298,7 +298,7 @@ class Nodes:
     def _ask_retired(self, message: Echoed) -> list[Echoed]:
         answers = []
         for link in self._retired:
-            # Its parts are then read from a copy or from storage.
+            # If a retired agent fails, its snapshots are read from a copy or from storage.
             with contextlib.suppress(UnbrokenError, OSError):
                 answers.append(link.ask(message, type(message))[0])
         return answers
@@ -376,7 +376,7 @@ class Nodes:
         """
         hello = Hello(role="observer", pid=host.current_pid())
         for first_rank in set(local_agents(self._directory, self._lineage)) - {self.first_rank}:
-            # It is gone already, or belongs to another node on this machine.
+            # The agent may be gone already, or belong to another node on this machine.
             with contextlib.suppress(UnbrokenError, OSError):
                 link = AgentClient.open(
                     self._directory,

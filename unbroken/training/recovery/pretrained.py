@@ -1,7 +1,7 @@
 """Keep the frozen weights that the script has already loaded, instead of collecting the
 checkpoint's copies in host memory.
 
-For LoRA on a 7B model with 8 GPUs, those copies would take 112 GB. Each is still read and verified,
+For LoRA on a 7B model with 8 GPUs, those copies would take 112 GB. Each copy is read and verified,
 compared with the live tensor, and dropped at once if the two are equal.
 """
 

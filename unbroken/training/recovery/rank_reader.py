@@ -1,4 +1,8 @@
-"""Read the planned step for one rank, by the cheapest way that verifies."""
+"""Read the planned step for one rank, by the cheapest way that verifies.
+
+After a plain restart, that is the rank's own slot. Otherwise the pieces come from the node's other
+slots, from other nodes' memory, or from the checkpoint. `session/restore.py` is the caller.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +38,11 @@ from unbroken.training.recovery.sources import (
 
 @dataclasses.dataclass(frozen=True)
 class RankReader:
-    """What one rank needs, and where it can look.
+    """Reads one rank's state for a plan. It holds what the rank needs, and where to look.
 
     Attributes:
-        shares: Its boxes of sharded tensors.
-        wants: Selects its logical pieces if the ranks hold different ones, as pipeline stages do.
+        shares: Returns the rank's box (shard) of each sharded tensor.
+        wants: Selects the rank's pieces if the ranks hold different ones, as pipeline stages do.
         substitute: Decides what to keep of each restored piece.
         commit: The planned checkpoint, if it is known without reading the log.
         replicas: The ranks with which the first read from storage is shared.

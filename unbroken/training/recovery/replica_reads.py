@@ -1,6 +1,7 @@
 """Read each stored byte once per restore.
 
-Ranks that need the same pieces read a part each, and broadcast it to the others.
+Under DDP, for example, all ranks need the same weights from a checkpoint. Such *replicas* read a
+part each, and broadcast it to the others.
 
 They work in rounds. Each reads one batch, all say whether that worked, and then each broadcasts its
 batch. After a failure they all stop at the same round, and each reads the rest alone. A damaged
@@ -81,7 +82,7 @@ def broadcast_commit(exchange: Exchange, find: Callable[[], CommitEntry]) -> Com
 
 
 class Replicas:
-    """One rank's side of one attempt to read a checkpoint.
+    """One rank's side of one attempt to read a checkpoint together with its replicas.
 
     Every rank must call `read` or `decline` before its next collective.
 
@@ -89,7 +90,7 @@ class Replicas:
     receiving until then.
 
     Attributes:
-        is_open: This rank has called neither yet.
+        is_open: This rank has called neither `read` nor `decline` yet.
         loaders: After `read`, all ranks' parts of the loader states, or None if a part is missing.
     """
 
@@ -159,8 +160,9 @@ class Replicas:
 
     @contextlib.contextmanager
     def _or_abandon(self) -> Iterator[None]:
-        """A rank that leaves in the middle of a round, as when memory runs out, must not let the
-        others wait for it.
+        """Drop the process groups if the block raises, as when memory runs out.
+
+        The other ranks would otherwise wait for this one in the middle of a round.
         """
         try:
             yield
@@ -188,7 +190,7 @@ class _Rounds:
     def run(self, batches: Sequence[Boxes]) -> list[Boxes]:
         """Exchange batches until a rank fails.
 
-        Returns the others, beginning with those that failed.
+        Returns the batches that were not exchanged, beginning with those that failed.
         """
         num = self._group.world_size
         for start in range(0, len(batches), num):
@@ -196,6 +198,7 @@ class _Rounds:
             own = self._read(of_round[self._group.rank] if self._group.rank < len(of_round) else {})
             header = b"" if own is None else _header(own)
             said = self._group.share((len(header), checksum(header)), tuple[int, bytes])
+            # An empty header means that the rank could not read its batch.
             if failed := [start + rank for rank, (size, _) in enumerate(said) if not size]:
                 return [
                     batches[at]

@@ -1,8 +1,9 @@
 """Restore into the large tensors that a process already has, and skip those that already hold the
 step.
 
-A survivor has the tensors that it trained with. A hot standby loads each new checkpoint into its
-own. Either way the live state is hashed afterwards, like any restored state (I3).
+A *survivor*, a worker that outlives a failure under `--survivors stay`, has the tensors that it
+trained with. A hot standby loads each new checkpoint into its own tensors while it waits. Either
+way the live state is hashed afterwards, like any restored state (I3).
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class Resident:
     step: int = -1
     generation: int = -1
     commit: CommitEntry | None = None
-    # Of `commit`, with each piece's stored digest.
+    # The pieces of `commit` that `tensors` holds, each with its stored digest and its hashes.
     _loaded: dict[str, tuple[Piece, str, Hashes]] = field(default_factory=dict)
 
     @classmethod
@@ -81,9 +82,9 @@ class Resident:
         return 0 < sum(self.tensors[p].nbytes for p in self._loaded) <= 2 * frozen_bytes
 
     def keep_unchanged(self, stored: StoredState, commit: CommitEntry) -> list[str]:
-        """Move on to a checkpoint without reading its data.
+        """Switch to `commit` without reading data, and keep the tensors that are equal in it.
 
-        Returns the pointers of the large tensors that are not held then.
+        Returns the pointers of the large tensors that have yet to be loaded.
         """
         large = {
             pointer: found for pointer, found in stored.pieces.items() if _is_large(found.piece)
@@ -129,9 +130,9 @@ class Resident:
         with contextlib.suppress(Damaged):
             if self._has_loaded(plan):
                 rest = replace(reader, wants=lambda piece: piece.pointer not in self._loaded)
-                # Whose digests vouch for the root.
+                # The rest is read from the checkpoint, because its digests vouch for the root.
                 loaded = rest.read(structs.replace(plan, source="disk"), InMemory())
-                # A standby has loaded the first rank's values, not this rank's.
+                # If some state differs between ranks, the standby has the first rank's values.
                 if read_record(loaded.pieces.values()) is not None:
                     self._loaded = {}
                     return reader.read(plan, memory)
@@ -141,7 +142,7 @@ class Resident:
                     loaded.hashes[pointer] = hashes
                     loaded.bytes_from["standby"] += self.tensors[pointer].nbytes
                 return loaded
-            # This process took that snapshot.
+            # This survivor took the checkpoint's snapshot itself, so its slot can be read instead.
             if plan.source == "disk" and memory.slots and plan.stored_generation == self.generation:
                 return reader.read(structs.replace(plan, source="memory"), InMemory(memory.slots))
         return reader.read(plan, memory)

@@ -1,6 +1,7 @@
 """Read the pieces that one rank needs for a restore plan, from any mesh and any mix of sources.
 
-`memory` has the faster path for a rank that finds its own, unchanged shards on its node.
+The sources are this node's memory, other nodes' memory and the checkpoint. `memory.py` has a faster
+path for a rank that finds its own, unchanged shards on its node.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Loaded:
 
     Attributes:
         pieces: The data by pointer. For a sharded tensor, only this rank's box.
-        own: The per-rank pieces are this rank's own.
+        own: The step has this rank's per-rank pieces. False for a rank that a larger job has added.
         snapshot: The memory snapshot that `pieces` may be views of, mapped until `close`.
         hashes: The hashes of the restored pieces.
         unverified: The pieces that `memory.check_copied` has yet to verify.
@@ -139,11 +140,11 @@ def read_state(
         reader: The step to read.
         rank: This rank. If the step was saved by fewer ranks, it gets only rank 0's environment, to
             compare its own with.
-        shares: The boxes that this rank needs.
+        shares: Returns the box (shard) of each sharded tensor that this rank needs.
         wants: Selects the pieces, such as those of one pipeline stage.
         substitute: Decides what to keep of each restored piece.
-        read_shared: Reads the logical pieces together with other ranks, and passes each to the
-            function that it gets.
+        read_shared: Reads the pieces that are not per rank together with other ranks, and passes
+            each to the function that it gets.
 
     Raises:
         Damaged: No source has a valid copy of a piece.
