@@ -1,5 +1,7 @@
-"""A rank's state at one boundary: small pieces by value, and large ones by reference, with evidence
-against later writes.
+"""Remember a rank's state at one boundary, so that a rescue or a trailing snapshot can save it.
+
+Small pieces are copied (*by value*). Large tensors are only *watched* (*by reference*): they may be
+saved later if the evidence shows that nothing has written to them since.
 
 Hashing the large state at every boundary would cost too much. The evidence is therefore of three
 kinds:
@@ -52,7 +54,7 @@ class InDoubt(UnbrokenError):
 
 class Division:
     """Divides the tensors of an outline into those that a record holds by value, and those that it
-    watches.
+    watches. `rewritten` names the tensors that an audit has seen change before the update.
     """
 
     def __init__(self, outline: Outline, rewritten: Set[str]) -> None:
@@ -69,12 +71,14 @@ class Division:
 
 
 class Boundary:
-    """Made by the training thread at a boundary. Other threads may read it until the next update.
+    """The copied pieces of one boundary, and the evidence about its watched tensors.
+
+    The training thread makes it. Other threads may read it until the next update.
 
     Attributes:
         watched: The large tensors outside the optimizers, which the record holds by reference.
         audit: The hashes at the boundary of the newest audit.
-        is_audited: That is this boundary.
+        is_audited: The newest audit began at this boundary.
     """
 
     def __init__(self, division: Division, counters: Counters, optimizer_values: Values) -> None:
@@ -173,7 +177,8 @@ class Boundary:
         """Raise InDoubt unless fingerprints that were read before `touched` are those of this
         boundary.
         """
-        # A constant may be written with its own value, as DDP does when it broadcasts buffers.
+        # A written tensor passes if it still has its audited hash. A constant may be written with
+        # its own value, as DDP does when it broadcasts buffers.
         suspects = (
             touched | (self.audit.keys() & fingerprints.keys()) if self.is_audited else touched
         )
@@ -265,7 +270,7 @@ def _divide(items: Sequence[Item], rewritten: Set[str]) -> tuple[list[Item], lis
 
 
 def _is_resizable_on_host(tensor: Any) -> bool:
-    """`Tensor.numpy()` makes this False for good."""
+    """Return True for a host tensor that NumPy cannot write: `numpy()` makes it unresizable."""
     return bool(tensor.is_cpu and tensor.untyped_storage().resizable())
 
 

@@ -1,7 +1,8 @@
-"""Decide whether a rank's steps pay for their records.
+"""Decide whether a rank can afford a step record at each boundary.
 
 Long steps are recorded within a share of the training time. Short steps that cannot pay for a
-record get none: repeating a few of them costs little, so snapshots take the whole budget.
+record get none: repeating a few of them costs little, so snapshots take the whole budget. For
+example, a record that costs 1 ms needs steps of about 0.15 s to stay within 0.7 %.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections import deque
 from unbroken.core.ports import Clock
 
 RECORD_SHARE = 0.007
-"""The largest share of the training time.
+"""The largest share of the training time that step records may take.
 
 Automatic snapshots get what records and reports leave of 1 %.
 """
@@ -20,7 +21,8 @@ Automatic snapshots get what records and reports leave of 1 %.
 REPLICATED_SHARE = 0.02
 REPLICATED_STEP_S = 0.25
 """Where a replica can stand in for a killed rank, records may take the larger share that snapshots
-would get without them. Not in shorter steps than this, which gain more by leaving out reports.
+would get without them. Steps below `REPLICATED_STEP_S` do not get it, because they gain more by
+leaving out the ranks' reports.
 """
 
 ALLOWANCE_S = 2.0
@@ -29,7 +31,8 @@ ALLOWANCE_S = 2.0
 LONG_STEP_S = 1.0
 TRIAL_STEPS = 12
 TRIAL_S = 0.05
-"""Shorter steps are judged after so many records, once these have overdrawn their share by so much.
+"""Steps below `LONG_STEP_S` are recorded on trial at first. The trial ends once there are
+`TRIAL_STEPS` records, and they have exceeded their share by `TRIAL_S`.
 
 The first steps say little about the later ones.
 """
@@ -41,7 +44,7 @@ REPLICATED_TRIAL_S = 0.2
 _NUM_RECENT = 9
 
 REPORT_S = 0.002
-"""The host time of a step's report.
+"""The assumed host time of a step's report, which the ranks exchange at a meeting.
 
 It cannot be timed, because it includes the wait for the device and the slowest rank.
 """
@@ -50,13 +53,13 @@ It cannot be timed, because it includes the wait for the device and the slowest 
 class Budget:
     """The time that a rank may spend on step records, as a token bucket that each step fills.
 
-    Once it is empty it fills up completely, because records are useful only in steps in which all
-    ranks make one.
+    Once it is empty, records pause until it is full again, because records are useful only in steps
+    in which all ranks make one.
 
     Attributes:
         has_replicas: Other ranks hold this rank's state.
-        share: Of the training time, for records.
-        are_steps_short: They do not pay for their records, and are not worth a rescue.
+        share: The share of the training time that records may take.
+        are_steps_short: The steps do not pay for their records, and are not worth a rescue.
     """
 
     def __init__(self, clock: Clock) -> None:

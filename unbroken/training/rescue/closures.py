@@ -1,8 +1,8 @@
-"""Find the moment at which an optimizer's update begins.
+"""Find the moment at which an optimizer's update begins, after which no rescue is possible.
 
 `optimizer.step(closure)` runs the forward and backward pass itself, as under Lightning. The state
 is then still that of the boundary until the closure returns. An optimizer that writes before it
-calls the closure is noticed like a script that does: see `boundary`.
+calls the closure is noticed like any other write, by the evidence in `boundary.py`.
 """
 
 from __future__ import annotations
@@ -46,5 +46,8 @@ def after_gradients(begin_update: Callable[[], None]) -> Callable[..., Arguments
 
 @functools.lru_cache(maxsize=64)
 def _takes_closure_first(step: Callable[..., Any]) -> bool:
-    """Some optimizers take a model or a loss function there, whose attributes they use."""
+    """Return True if the first argument of `step` is named `closure`, and so may be wrapped.
+
+    Some optimizers take a model or a loss function there, whose attributes they use.
+    """
     return list(inspect.signature(step).parameters)[1:2] == ["closure"]

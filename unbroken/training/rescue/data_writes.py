@@ -1,9 +1,10 @@
-"""See writes through `parameter.data`, which leave the parameter's version counter alone.
+"""Detect writes through `parameter.data`, which leave the parameter's version counter alone.
 
     model.weight.data[777] *= 0.5
 
-A rescue would take that row for the boundary's, and the repeated step would halve it again. The
-tensor that `.data` returns has a version counter of its own, so the hook keeps that counter.
+A rescue would save the halved row as the state of the last boundary, and the repeated step would
+halve it again. The tensor that `.data` returns has a version counter of its own, so the hook keeps
+that counter.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ def end() -> None:
 
 
 def written_addresses(counters: list[tuple[int, torch.Tensor]]) -> set[int]:
-    """Return those of the parameters that have been written. Any thread may ask."""
+    """Return the addresses of the parameters that have been written. Any thread may ask."""
     return {address for address, counter in counters[:] if counter._version}
 
 
@@ -50,7 +51,8 @@ def _read(parameter: nn.Parameter) -> Any:
     if counters is not None and type(data) is torch.Tensor and data.layout is torch.strided:
         if torch.compiler.is_compiling() or data.is_inference() or data.is_quantized:
             return data
-        # It shares the counter, but no memory, which FSDP and ZeRO free in the middle of a step.
+        # The kept tensor shares the version counter of `data`, but not its memory, which FSDP and
+        # ZeRO free in the middle of a step.
         counter = data.detach()
         counter.data = data.new_empty(0)
         counters.append((data.data_ptr(), counter))

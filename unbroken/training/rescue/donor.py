@@ -1,4 +1,8 @@
-"""Write the snapshot of a boundary into a slot, for this rank or for an absent replica."""
+"""Write the snapshot of a boundary into a slot, for this rank or for an absent replica.
+
+If rank 1 of a DDP job is killed, the agent still has its step record, and rank 0 has the same
+weights and optimizer state. Rank 0's rescue thread joins the two into rank 1's snapshot.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ from unbroken.training.snapshots.outline import Outline
 
 @dataclass(frozen=True)
 class Donor:
-    """A rank that holds a boundary. `live` and `hashes` are the result of `Boundary.verify`."""
+    """A live rank whose large state is verified to be that of the last boundary.
+
+    `live` and `hashes` are the result of `Boundary.verify`.
+    """
 
     exchange: Exchange
     differences: Differences
@@ -48,7 +55,8 @@ class Donor:
     def give(self, rank: int, record: Record, elsewhere: Container[int]) -> None:
         """Write the slot that `rank` would have written.
 
-        Raises InDoubt, and leaves the slot incomplete, unless it is exact (I18).
+        `elsewhere` has the ranks of this node whose slots another node writes. Raises InDoubt, and
+        leaves the slot incomplete, unless it is exact (I18).
         """
         part = record.step_part()
         world_size = self.exchange.world_size

@@ -1,7 +1,8 @@
 """Keep the first results of the step in progress, so that a restart can be compared with them.
 
-A job that loses no finished step has no finished step to compare. But the surviving ranks have
-usually computed a loss of the next one, from the very state that the restart loads.
+A resume is verified by comparing repeated steps with their first attempts, but after a rescue no
+finished step is repeated. The surviving ranks have usually computed a loss of the interrupted step,
+from the very state that the restart loads.
 
 A loop tells us its loss only after the backward pass, which a dead peer prevents. So the loss is
 read where that pass begins. On a device it is copied to pinned memory without a wait, and another
@@ -51,7 +52,7 @@ class _Loss(NamedTuple):
 
     @classmethod
     def copy_of(cls, loss: torch.Tensor) -> _Loss:
-        """A script may change its loss in place later."""
+        """Copy the loss to the host, because a script may change it in place later."""
         if loss.is_cpu:
             return cls(loss.clone(), None)
         on_host = torch.empty(loss.shape, dtype=loss.dtype, device="cpu", pin_memory=True)
@@ -99,8 +100,8 @@ class FirstResults:
             return
         self.is_watching = is_on
         _patches.close()
-        # Unlike `backward`, this function has returned before the pass runs. Its errors and
-        # stack dumps therefore have no frame of ours.
+        # Hook `_make_grads`, which unlike `backward` has returned before the pass runs. The pass's
+        # errors and stack dumps therefore have no frame of ours.
         make_grads = getattr(torch.autograd, "_make_grads", None)
         if not is_on or make_grads is None:
             return

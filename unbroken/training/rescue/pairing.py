@@ -1,4 +1,8 @@
-"""Choose the nodes that keep each other's step records."""
+"""Choose the nodes that keep each other's step records, so that a lost node can be rescued.
+
+A node sends its records to its *guardian*, and keeps those of its *ward*. Both have replicas of its
+state, so the guardian can write the node's snapshots if the node is lost.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,7 @@ def pair_nodes(connections: Connections, live: LiveState, address: Address | Non
         other for other, (shards, _) in enumerate(told) if num_holders[shards] == 1
     )
     own = {told[other][0] for other in connections.nodes.own_ranks}
+    # The ring has the first rank of each node that takes records and holds this node's shards.
     ring = [
         ranks[0]
         for ranks in groups
@@ -62,7 +67,7 @@ def _shards_of(state: TrainingState, rank: int) -> str:
     if state.parts.divider is not None:
         return state.parts.divider.replica_name() or str(rank)
     stages = state.parts.stages
-    # ZeRO and FSDP1.
+    # Under ZeRO and FSDP1, each rank counts as having no replica.
     if state.is_sharded and stages is None and not sharded.is_sharded(state.parts.models):
         return str(rank)
     boxes = (str(sharded.box_of(parameter)) for parameter in state.parameters().values())

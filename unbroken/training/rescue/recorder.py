@@ -1,5 +1,7 @@
-"""Make a rank's step records, within a share of the training time, and audit the assumption that
-they rest on.
+"""Make a rank's step records, within a share of the training time.
+
+A record assumes that the large tensors do not change between a boundary and the next update. Now
+and then, an *audit* tests that by hashing them at both moments.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ AUDIT_SHARE = 0.0005
 
 
 class Recorder:
-    """Writes a rank's step record at each boundary that can afford one.
+    """Makes the `Boundary` for a step record, at each boundary that can afford one.
 
-    Lives for one generation. The caller excludes the threads from each other.
+    Lives for one generation. It has no lock, so the caller must keep the threads apart.
 
     Attributes:
         boundary: The last boundary, until the state is changed.
@@ -116,7 +118,8 @@ class Recorder:
             for pointer in hashes.keys() | self._audited.keys()
             if hashes.get(pointer) != self._audited.get(pointer)
         }
-        # Embedding(max_norm=...) may change nothing until much later.
+        # Count a write that has changed no value too. Embedding(max_norm=...) writes its weight in
+        # each step, but may change nothing until much later.
         changed |= boundary.written_weights()
         self._objection = self._judge(changed, live)
         if not self._objection and not changed <= self._rewritten:

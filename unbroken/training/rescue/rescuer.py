@@ -1,4 +1,4 @@
-"""One rank's part in a rescue.
+"""One rank's part in a rescue, which saves the last finished step after a failure.
 
 The training thread leaves a step record at each boundary. A second thread waits for the agent,
 because after a failure the training thread may be blocked in a collective for good. One lock, the
@@ -88,7 +88,9 @@ class Protected(NamedTuple):
 
 
 class Rescuer:
-    """Does nothing until `enlist`, or if the run has no use for a rescue.
+    """Writes a session's step records, and answers the agent when it asks for a rescue.
+
+    It does nothing until `enlist`, or if the run has no use for a rescue.
 
     No failure of it ends training (I9).
     """
@@ -137,8 +139,8 @@ class Rescuer:
     ) -> Iterator[BoundaryRecord]:
         """Leave a step record, and keep a rescue away from the slots while the block uses them.
 
-        `is_short` is `Flags.steps_short`. A rescue needs a record of every rank. For
-        `for_snapshot`, see `Recorder.mark`.
+        With `is_short`, some rank cannot afford records, so none makes one: a rescue needs those of
+        all ranks. With `for_snapshot`, a trailing snapshot needs the record even during a pause.
         """
         budget = self._budget
         with self._gate:
@@ -300,7 +302,7 @@ class _RescueClient:
             if self._settings.device.type != "cpu":
                 self.reserve = reserve_of(self._settings.device)
             if not refusal:
-                # An audit ends with the next update.
+                # An audit ends with the next update, so none may begin before an evaluation.
                 boundary = self.recorder.mark(
                     self._counters, may_audit=not early, for_snapshot=for_snapshot
                 )
@@ -364,7 +366,7 @@ class _RescueClient:
         if self.pid != os.getpid():
             return
         device = self._settings.device
-        # Neither a wait nor an audit is allowed.
+        # While a CUDA graph is being captured, neither a wait nor an audit is allowed.
         if device.type == "cuda" and torch.cuda.is_current_stream_capturing():
             self.recorder.forget()
             return
@@ -397,6 +399,7 @@ class _RescueClient:
                         self.link.send(self._recall())
 
     def _recall(self) -> Recalled:
+        """Return the first results of the interrupted step, for the restart to compare with."""
         protected, device = self._protected, self._settings.device
         results = None if protected is None else protected.first_results
         if protected is None or results is None or not results.is_watching:
@@ -422,6 +425,7 @@ class _RescueClient:
         return Recalled(step=step, results=partial)
 
     def _take_part(self, hold: Hold) -> None:
+        """Keep the update from beginning, verify the state, and write the requested snapshots."""
         if not self._gate.acquire(timeout=CATCH_UP_S):
             self.link.send(Held(refusal="it is stuck in a snapshot"))
             self._answer_give(None)

@@ -1,5 +1,6 @@
-"""Learn of failures in the script's own process groups, which an accelerator's backend does not
-raise.
+"""Detect a failed collective in the script's own process groups. NCCL, unlike Gloo, does not raise.
+
+A rank must be rescued before NCCL ends it, and must not save the results of an aborted collective.
 
 How torch handles such a failure is left as the job has configured it. Two consequences matter to a
 run:
@@ -9,8 +10,8 @@ run:
 - An aborted collective returns garbage. With TORCH_NCCL_ASYNC_ERROR_HANDLING=2, the process then
   lives on.
 
-The mode cannot be changed for a run's sake. It is read when a group is created, before it is known
-that a run will follow, and without a run nothing else would end the worker.
+We cannot change that setting. It is read when a group is created, before it is known that a run
+will follow, and without a run nothing else would end the worker.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class AbortHooks:
         known = self._backends
         self._backends = _backends(self._device)
         for group in self._backends.keys() - known.keys():
-            # This backend has no such hooks.
+            # Not every backend has abort hooks.
             with contextlib.suppress(AttributeError, RuntimeError):
                 self._backends[group].register_abort_hook(id(self), self._hook)
         for group in known.keys() - self._backends.keys():

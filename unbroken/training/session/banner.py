@@ -49,7 +49,7 @@ GRADES = {
         "unbroken.keyed(dataset)"
     ),
 }
-"""The explanation of each data grade."""
+"""Why a data source of each grade but "exact" may not resume exactly, and the remedy."""
 
 
 def announce(context: RunContext, generation: Generation, memory: MemoryPlan) -> None:
@@ -89,7 +89,7 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         and plan.source != "fresh"
         and plan.stored_world_size == context.exchange.world_size
     )
-    # A process that rolls back or outlives another has logged them too.
+    # Log the settings once per launch: not after a restart, a rollback or a rejoin.
     logs_settings = not context.has_logged_settings and not is_restart
     failed_s = None if launch is None else launch.failed_s
     logger.info(_describe_start(context, plan, memory, failed_s, has_settings=logs_settings))
@@ -128,7 +128,7 @@ def _describe_start(
     if context.config.lineage != MAIN_LINEAGE:
         where += f", lineage {context.config.lineage}"
     settings = ""
-    if context.settings.is_followed:  # `Run` has them among its details
+    if context.settings.is_followed:  # under `Run`, `_log_details` logs these settings
         settings = f", with {_interval(context, memory)}"
         if device_bytes := memory.device_bytes + context.exchange.device_bytes:
             settings += f" and up to {size(device_bytes)} per device"
@@ -216,7 +216,7 @@ def _interval(context: RunContext, memory: MemoryPlan) -> Interval:
 
 
 def _describe_wear(context: RunContext, memory: MemoryPlan) -> str:
-    """Return a further sentence, if the user has set the interval to a fixed time."""
+    """Return a sentence on the disk's wear if the user has fixed the interval in seconds, or ""."""
     interval = context.config.interval
     if not interval.seconds or isinstance(interval, AutoInterval) or context.config.is_paced:
         return ""

@@ -1,4 +1,4 @@
-"""The reasons for `Session.recover`."""
+"""The causes of a recovery. `Session.recover` takes one, and its stages branch on the type."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ class LostAgent(Cause):
 
 
 class Identity(Struct, frozen=True, array_like=True):
-    """What a replacement must know to open a generation: the run, the root at its last start, and
-    its `start_from`.
+    """What the survivors tell a replacement rank, so that it can open a generation: the run's id,
+    the state root at the last start, and the description of the run's `start_from`.
     """
 
     run_id: str
@@ -67,7 +67,10 @@ class Met(NamedTuple):
 
 
 class Regroup(Cause, ABC):
-    """Ranks have left or are joining, under a policy that continues. That policy has a subclass."""
+    """Ranks have left or are joining, and the survivors train on (`--policy async` or `shadow`).
+
+    `MembersChange` in `run_loop/policies/regrouping.py` implements it.
+    """
 
     keeps_state = True
 

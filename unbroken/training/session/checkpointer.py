@@ -65,11 +65,16 @@ from unbroken.training.snapshots.snapshotter import Snapshotter, Taken
 from unbroken.training.snapshots.trailing import NO_RECORD, BoundaryRecord, Recorded
 
 OWN_SAVE_GAP_S = 1.0
-"""A script may save a small model at every step. The checkpoints for that keep this distance."""
+"""When the script saves its own weights, we take a checkpoint too, but no sooner than this after
+the last one. A script may save a small model at every step.
+"""
 
 
 class Checkpointer:
-    """Saves one session's state. All ranks make the same calls at the same boundaries.
+    """Takes one rank's memory snapshots and checkpoints, and owns the journal and the schedules.
+
+    `Session` makes a new one whenever the state is loaded or the ranks change. All ranks make the
+    same calls at the same boundaries.
 
     Args:
         reattach: Opens a generation with another agent, and keeps the live state.
@@ -144,7 +149,7 @@ class Checkpointer:
 
     @property
     def num_unsaved(self) -> int:
-        """Steps applied since the newest snapshot."""
+        """The number of steps applied since the newest snapshot that is meant for storage."""
         return self._counters.step - max(0, self.snapshots.saved_step)
 
     @property
@@ -168,7 +173,7 @@ class Checkpointer:
         return self._replay is not None and not self._replay.keeps(self._counters.step)
 
     def reserve(self, gradient_bytes: int) -> MemoryPlan:
-        """Divide the staging among the ranks of this node, plan its memory, and get the slots.
+        """Decide which rank of this node copies which pieces, plan the memory, and get slots.
 
         Call on all ranks.
         """
@@ -209,8 +214,8 @@ class Checkpointer:
         is_held = recorded_launch.holds_snapshots()
         outlook = self.tuner.look_ahead(self.snapshots.slots, self.generation, is_held=is_held)
 
-        # The terms take a pass over the fingerprints if these are new, which is part of the last
-        # snapshot's cost.
+        # The two sums compare the ranks' newest snapshots. After a new snapshot, computing them
+        # takes a pass over its hashes, and that time counts as part of the snapshot's cost.
         began_s = COST_CLOCK.monotonic()
         snapshot_sum, replica_sum = self.integrity.checksums.update(*self.snapshots.fingerprints)
         hidden = self.snapshots.take_hidden_cost()
@@ -239,7 +244,10 @@ class Checkpointer:
         )
 
     def _has_own_save(self) -> bool:
-        """A save is held back during a write, because training would wait for a slot."""
+        """Return True if the script has saved its weights, and our checkpoint should follow.
+
+        It is held back while the agent writes another, because training would wait for a slot.
+        """
         return (
             COST_CLOCK.monotonic() - self._schedule.saved_s >= OWN_SAVE_GAP_S
             and recorded_launch.has_newer_save(self._weight_bytes)
@@ -274,7 +282,7 @@ class Checkpointer:
         self.journal.log(metrics)
 
     def needs_record(self, flags: Flags) -> bool:
-        """See `MemoryPolicy.needs_record`."""
+        """Return True if the coming boundary needs a step record for a trailing snapshot."""
         return self._memory.needs_record(flags)
 
     def before_evaluation(self, flags: Flags, record: BoundaryRecord) -> None:
@@ -367,7 +375,7 @@ class Checkpointer:
                 self.persistence.await_outcome(self.patience_s(PERSIST_TIMEOUT_S))
             self._saves_with_new_agent()
         elif self._context.config.is_milestone(step) and not action.replaces_agent:
-            self._saves_with_new_agent()  # the next step's flags would tell of its death too late
+            self._saves_with_new_agent()  # the next flags would report a dead agent too late
         self._schedule.set_due(action.is_next_due)
         self.is_stopping = action.stops
 
@@ -505,8 +513,9 @@ class Checkpointer:
         self.journal.flush_metrics()
         began_s = COST_CLOCK.monotonic()
         num_unsaved = self.num_unsaved
+        # A cautious snapshot also saves per rank the pieces that may have begun to differ.
         is_cautious = not overlap and not self.integrity.knows_differences
-        # A walk would take as long as several short steps.
+        # Walking the state would take as long as several short steps, so the outline lists it.
         follows_plan = overlap and self._memory.are_steps_short
         try:
             planned = self._outlined_pieces() if follows_plan else []
@@ -655,7 +664,8 @@ class Checkpointer:
         outline = self._outline if self._outlined_generation == self.generation else None
         if outline is None or not outline.is_current(outline.optimizer_values()):
             self._outline = None
-            # Step records bring a new one, and have shown whether this state can have one at all.
+            # The next step record normally brings a new outline. Short steps have no records, so
+            # make one here, but only if an earlier record has shown that this state can have one.
             if outline is None or not self._memory.are_steps_short:
                 return []
             with unchanging():
@@ -695,7 +705,7 @@ class Checkpointer:
     # From one checkpointer to the next
 
     def owed(self) -> Owed:
-        """Return the snapshots that this rank does not know to be complete."""
+        """Return the checkpoints that are due or uncommitted, for a new group of ranks to take."""
         step = self._counters.step
         link = self._link
         link.poll()
@@ -776,7 +786,7 @@ class Checkpointer:
 
 
 def _snapshotter_for(context: RunContext, plan: Plan) -> Snapshotter:
-    """Return one that knows what the agent has of the restored step."""
+    """Return a snapshotter that knows whether the restored step is durable or only in memory."""
     settings = context.settings
     restored = plan.point.last_boundary
     is_unwritten = plan.source == "memory" and not plan.state_root

@@ -1,4 +1,4 @@
-"""Keep what Inductor and Triton have compiled with the run, for a host that has not compiled it.
+"""Store Inductor's and Triton's caches in the run folder, so that a new host need not recompile.
 
 A file in `compiled/` has the new entries of one process, and is named by its local rank and their
 keys. Ranks that compile the same graphs therefore share one file. Each compiler checks its keys
@@ -43,7 +43,7 @@ _PATIENCE_S = 10.0
 
 
 class Entries(Struct, frozen=True):
-    """A stored file, after its checksum.
+    """The contents of one file in `compiled/`. In the file, they follow their checksum.
 
     Attributes:
         inductor: The result of `torch.compiler.save_cache_artifacts`.
@@ -74,8 +74,11 @@ class CompileCaches:
         self._writer: threading.Thread | None = None
 
     def open(self) -> None:
-        """Have this host's caches filled before the process compiles. Triton gives no notice."""
-        # A hot standby that read this earlier could replace only one rank.
+        """Have this host's caches filled from the run folder before the process compiles.
+
+        torch has a callback for that moment. Triton has none, so if it is imported, load at once.
+        """
+        # Not in `__init__`: a hot standby that has read LOCAL_RANK can replace only that rank.
         self._local_rank = environment("LOCAL_RANK", "0")
         self._prefix = f"{text_digest(torch.__version__)[:8]}-{self._local_rank}-"
         if "triton" in sys.modules:
@@ -181,6 +184,7 @@ class CompileCaches:
 
     @contextlib.contextmanager
     def _costing_time(self, action: str) -> Iterator[None]:
+        """Log a failure and go on, because a missing cache costs only time."""
         try:
             yield
         except (OSError, UnbrokenError, msgspec.MsgspecError) as error:
@@ -189,7 +193,10 @@ class CompileCaches:
 
 
 def _marker_of(name: str) -> Path:
-    """The marker says that this host has a file's entries. It is deleted with Inductor's cache."""
+    """Return the local file that says that this host's caches have the entries of file `name`.
+
+    It is inside Inductor's cache, so that both are deleted together.
+    """
     return Path(compilers.inductor_folder(), "unbroken", name)
 
 

@@ -42,10 +42,11 @@ _openings: Counter[int] = Counter()
 
 
 class RunContext:
-    """Lives as long as the session.
+    """Holds the settings, connections and live state of one session, across its recoveries.
 
     Attributes:
-        moments: When each phase of the newest recovery ended.
+        moments: When each phase of the newest recovery ended: "process" (the start-up),
+            "rendezvous" (connecting), "rollback" (the restore) and "align" (preparing the loop).
         saving, recording: The parts of a boundary that use no collective, so that one rank may turn
             them off alone.
         room: The free disk space at the first start, on rank 0.
@@ -113,7 +114,7 @@ class RunContext:
         return BadSteps(self.settings.directory, self.config)
 
     def change_settings(self, **changes: Any) -> None:
-        """For a recovery. The parts that it creates afterwards get the new settings."""
+        """Replace settings during a recovery. Only objects made afterwards see the new values."""
         self.settings = replace(self.settings, **changes)
 
     def connect_ranks(self) -> None:
@@ -134,6 +135,7 @@ class RunContext:
         directory = agree_on_folder(self.settings.directory, exchange)
         self.change_settings(directory=directory)
         head = on_rank_0(exchange, lambda: self._head or self._choose_head(directory))
+        # All ranks adopt rank 0's choice of the branch, and its random token.
         own = head or Head(), SystemNonces().nonce()
         head, exchange.token = exchange.share(own, tuple[Head, str])[0]
         self.use_branch(head)
@@ -163,7 +165,7 @@ class RunContext:
         self.connections.use_group(exchange, self.settings)
 
     def record_facts(self, plan: Plan) -> None:
-        """See `LiveState.record_facts`."""
+        """Collect the metadata, such as library versions, for this generation's snapshots."""
         parallelism = self.driver.parallelism(self.exchange)
         self.live.record_facts(plan, self.exchange, self.config, parallelism)
 

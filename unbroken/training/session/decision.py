@@ -1,11 +1,11 @@
-"""Decide whether a start may train on with what is known against its resume (I37).
+"""Decide whether training may go on when a resume is known to be inexact (I37).
 
-For example, a scheduler's `load_state_dict` raises. The restore reports a `Finding` that needs the
-word "lost". Without `UNBROKEN_IF_CHANGED=lost`, the rank that has found it ends the job before the
+For example, a scheduler's `load_state_dict` raises. The restore reports the lost state as a
+`Finding`. Without `UNBROKEN_IF_CHANGED=lost`, the rank that has found it ends the job before the
 first update. The snapshots stay, so a launch with a repaired script resumes exactly. If a recent
-checkpoint lacks the loss, the job restarts from there instead (`older_checkpoints.py`).
+checkpoint does not have the problem, the job restarts from there instead (`older_checkpoints.py`).
 
-`core/journal/inexact.py` has the table. Every driver's findings come here.
+`core/journal/inexact.py` lists the kinds of findings. Those of every driver come here.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ _STOPPED = (
 
 
 def is_allowed(finding: Finding, config: RunConfig) -> bool:
-    """Return True if training may go on. `check` and `replay` exist to show what follows."""
+    """Return True if training may go on despite the finding.
+
+    A trial of `unbroken check` and a replay always go on, because they exist to show the effect.
+    """
     is_rehearsal = config.trial is not None or config.replay is not None
     return is_rehearsal or finding.needs is None or finding.needs in config.permissions
 
@@ -80,7 +83,7 @@ def restart_error(finding: Finding, plan: str) -> StepLost:
 
 
 def refusal_error(finding: Finding, context: RunContext, plan: Plan) -> Refused:
-    """Return the error that names the loss, and the word that allows it."""
+    """Return the error that names the problem, and the `if_changed` value that allows it."""
     assert finding.needs is not None
     return Refused(
         _STOPPED.format(

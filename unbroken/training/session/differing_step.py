@@ -1,5 +1,6 @@
 """Find out why a repeated step differs from its first attempt, and stop if state was lost.
 
+After a restart, `StepJournal` compares the steps that are computed again with their first results.
 One difference proves little: the script may draw from an unseeded generator, or a kernel may not
 repeat its bits. So the job runs an experiment, which costs at most two restarts:
 
@@ -57,7 +58,7 @@ def start_again(
     """End this start, and give up what it has saved.
 
     Args:
-        is_repeated: An earlier start from this snapshot has had the same other result.
+        is_repeated: An earlier start from this snapshot has differed in the same way.
     """
     verdict = _REPEATED if is_repeated else _AGAIN.format(step=plan.step)
     error: Exception = refusal_error(

@@ -57,7 +57,9 @@ class StepChecker(Protocol):
 
 @dataclass(kw_only=True)
 class Driver(ABC):
-    """One process's loop, as its session sees it. All ranks call a method that has an `exchange`.
+    """The interface through which a session asks about its training loop, and calls back into it.
+
+    A method that takes an `exchange` may use collectives, so all ranks must call it.
 
     Attributes:
         live: The loop's state and data.
@@ -71,7 +73,7 @@ class Driver(ABC):
     """
 
     is_followed: ClassVar[bool]
-    """See `RunSettings`."""
+    """True if a script's or trainer's loop divides the work and reduces the gradients."""
 
     live: LiveState
     enter: Callable[[Generation], int]
@@ -138,7 +140,7 @@ class Driver(ABC):
         return Position(saved)
 
     def digest_parts(self, generation: Generation) -> list[str] | None:
-        """See `RecomputedSteps.compare`."""
+        """Name the parts of a step's `PartedDigest`, or return None if digests are of batches."""
         return None
 
     def step_checker(

@@ -34,11 +34,14 @@ from unbroken.training.settings import RunSettings
 from unbroken.worker.attach.trainings import may_train_plain
 
 _waits: dict[tuple[int, str], Callable[[bool], None]] = {}
-"""By process and run. A forked child inherits none."""
+"""The waits that are left to the exit, by process id and run, so that a forked child runs none."""
 
 
 def finish_last_write(run_key: str, *, is_exit: bool = False) -> None:
-    """Call at the exit, and before this process opens the same run again."""
+    """Wait for a run's last checkpoint, if `Ending` has put that off.
+
+    Call at the exit, and before this process opens the same run again.
+    """
     take_write_back(run_key)
     if (wait := _waits.pop((os.getpid(), run_key), None)) is not None:
         wait(is_exit)
@@ -93,7 +96,7 @@ class Ending:
                 checkpointer.attach_group()
         whole = whole and checkpointer.has_slots
 
-        # If a rank has turned unbroken off, the newest snapshot may lack its part.
+        # If a rank has turned unbroken off, the newest snapshot may lack that rank's state.
         may_lack_part = self._settings.is_followed and not self._persistence.is_durable()
         if may_lack_part and has_turned_off(connections.exchange):
             whole = False
@@ -133,6 +136,7 @@ class Ending:
             self._leave_to_exit(link)
             return
 
+        # An attached job saves its own result, so it does not depend on our last checkpoint.
         is_optional = may_train_plain(self._settings.directory)
         if not is_optional:
             self._require_stored(link, timeout_s)
@@ -201,7 +205,10 @@ class Ending:
         link.settle(last, PERSIST_TIMEOUT_S, aloud=False)
 
     def _wait_at_exit(self, link: AgentClient, is_exit: bool) -> None:
-        """If the process opens the run again instead, its agent goes on copying."""
+        """Wait for the last checkpoint and, at the exit, for its copy in `copy_to`.
+
+        If the process opens the run again instead, its agent goes on copying.
+        """
         with contextlib.closing(link):
             self._wait_until_stored(link)
             if not self._wait_for_upkeep(link, PERSIST_TIMEOUT_S) or not is_exit:

@@ -1,5 +1,7 @@
-"""Describe how the environment and the settings differ from those that a snapshot was
-taken with.
+"""At a resume, list how the environment and the settings differ from those of the snapshot.
+
+A snapshot stores values such as the version of torch as pieces with the role "compared". They are
+not restored. A difference may change the bits, so it is logged and journalled.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ def _own_changes(stored: Pieces, items: list[Item]) -> list[str]:
         now = _value(live[pointer].piece, view(live[pointer])) if pointer in live else None
         if before is _CONTAINER or now is _CONTAINER:  # its entries are pieces of their own
             continue
-        # Each release resumes an earlier one's run to the same bits.
+        # A new release of unbroken resumes to the same bits, so its version is no difference.
         if pointer == "/environment/versions/unbroken":
             continue
         if before != now:

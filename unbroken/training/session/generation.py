@@ -1,4 +1,4 @@
-"""The result of a recovery."""
+"""`Generation`, the result of a recovery, and what a regrouping carries into the next one."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from unbroken.training.rewind import RestoreSource
 
 
 class Owed(Struct, frozen=True, array_like=True):
-    """The snapshots that a loss may have prevented: a periodic one, taken at the next boundary, and
-    a milestone of the current step.
+    """The checkpoints that the loss of a rank may have prevented: a periodic one, taken at the next
+    boundary, and a milestone of the current step.
     """
 
     periodic: bool = False
@@ -25,7 +25,10 @@ class Owed(Struct, frozen=True, array_like=True):
 
 
 class Handover(Struct, frozen=True, array_like=True):
-    """What a checkpointer passes to its successor.
+    """What a checkpointer passes to its successor when the ranks regroup.
+
+    `backlog` has the journal records that no checkpoint covers. `saved_step` and `saved_s` are the
+    step and the time of the newest snapshot for storage.
 
     Times are on the monotonic clock of the host `boot_id`, read at `now_s`.
     """
@@ -47,9 +50,9 @@ class Generation:
 
     Attributes:
         plan: The generation's number, and the stored step that it descends from.
-        counters: Those of the live state. The loop driver advances them.
+        counters: The progress of the live state, such as its step. The loop driver advances it.
         root: The state root when the state was last loaded or created.
-        hashes: Those of its pieces at that time.
+        hashes: The hashes of the state's pieces at that time.
         origin: Describes the run's `start_from`, if it was loaded.
         loader_state: This rank's saved data position.
         split_change: How an external loop's batch split differs from the saved one.

@@ -1,4 +1,8 @@
-"""Warn early if the final commit after a stop signal would not fit in the grace period."""
+"""Warn early if the final commit after a stop signal would not fit in the grace period.
+
+That is the time between a scheduler's stop signal and its kill. In it, a job must finish its step,
+take a snapshot and write it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,9 @@ from unbroken.core.protocol.messages import Committed
 from unbroken.training.timing import Timings
 
 SAVE_SHARE_OF_GRACE = 0.8
-"""A stop waits so long for the script's own saves. The agent writes our checkpoint meanwhile."""
+"""The share of the grace period for which a stop waits for the script's own saves. The agent writes
+our checkpoint meanwhile.
+"""
 
 _MIN_STEPS = 4
 """The first steps may compile the model, so the median of a few is awaited."""
@@ -42,7 +48,7 @@ def grace_warning(*, step_s: float, stall_s: float, write_s: float, grace_s: flo
 
 
 class GraceCheck:
-    """Judges a generation's first checkpoint after a step."""
+    """Checks once, on rank 0, whether the measured step and checkpoint fit in the grace period."""
 
     def __init__(self) -> None:
         self._is_done = False

@@ -40,7 +40,7 @@ def keep_heap(items: Sequence[Item]) -> None:
         and i.data.is_cpu
     ]
     parameters = [item for item in trained if item.piece.kind == "parameter"]
-    # A new run has no optimizer state yet.
+    # A new run has no optimizer state yet, so allow twice the parameters' size for it.
     expected_bytes = 3 * sum(item.nbytes for item in parameters)
     if not _keep(max(expected_bytes, sum(item.nbytes for item in trained))):
         return

@@ -1,5 +1,8 @@
-"""Adapt the checkpoint interval while training, for the default, for `lose_at_most="auto"` and for
-steering. Only rank 0 does.
+"""Adapt the time between checkpoints while training. Only rank 0 does, in one of three ways.
+
+Without `lose_at_most`, the interval is *paced*: it grows if the storage is slow. With
+`lose_at_most="auto"`, it is *tuned* from the measured costs. With `--steer`, it is *steered* by the
+decisions of `training/steering.py`.
 """
 
 from __future__ import annotations
@@ -137,8 +140,8 @@ class IntervalTuner:
     def look_ahead(self, slots: SlotPool, generation: int, *, is_held: bool = False) -> Outlook:
         """Plan the boundary after the coming one. Only rank 0's answer counts.
 
-        With `is_held`, a checkpoint of the default interval waits. A `lose_at_most` that the user
-        has set is kept all the same.
+        `is_held` means that the script is saving in the background. A checkpoint of the default
+        interval then waits. A `lose_at_most` that the user has set is kept all the same.
         """
         boundary = self._counters.step + 2
         link = self._connections.link
@@ -169,7 +172,10 @@ class IntervalTuner:
         return Outlook(is_checkpoint_due=is_due, is_storage_slow=is_slow)
 
     def quiet_steps(self) -> int:
-        """Return `Flags.quiet_steps`, if the coming boundary plans no checkpoint."""
+        """Return how many steps after the coming one may go without a meeting.
+
+        Call only if the coming boundary plans no checkpoint.
+        """
         config = self._settings.config
         ends_s = self.timings.ends_s
         needs_each_step = self.steering is not None or config.snapshot_every not in (None, "off")
@@ -187,7 +193,8 @@ class IntervalTuner:
             return 0
         if self.schedule.due_after(coming + 2):
             return 0
-        # A milestone's step is a meeting, and so is the one that plans a checkpoint by steps.
+        # A milestone's step is a meeting, and so is the one that plans a checkpoint by steps. With
+        # a milestone every 100 steps and `coming` at 96, only steps 97 to 99 may be quiet.
         for every, ahead in ((config.milestone_every, 0), (self.schedule.interval.steps, 1)):
             if every is not None:
                 most = min(most, -(coming + 1 + ahead) % every)
@@ -215,7 +222,7 @@ class IntervalTuner:
         """Return True to put off a periodic checkpoint until the one before is written, so that
         none waits in a queue.
         """
-        # Its outcome may have been lost.
+        # The agent's report of that write may have been lost, so do not wait for ever.
         is_overdue = COST_CLOCK.monotonic() - self.schedule.saved_s > PERSIST_TIMEOUT_S
         return self._is_pacing and is_writing and not is_overdue
 

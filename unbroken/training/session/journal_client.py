@@ -38,7 +38,10 @@ Beyond it, the run cannot continue in place.
 
 
 class JournalClient:
-    """Writes one generation's journal. On ranks other than 0, every call does nothing.
+    """Sends one generation's journal records to the agent. Ranks other than 0 send nothing.
+
+    A record becomes durable with the next checkpoint, which *covers* it. Until then it stays in a
+    backlog here, so that it can be sent again if the agent dies.
 
     Attributes:
         keeps_backlog: Keep the records that no checkpoint covers, for `continued`. Set it on any
@@ -72,10 +75,10 @@ class JournalClient:
         )
 
     def continued(self, link: AgentClient, plan: Plan) -> JournalClient:
-        """The journal of the next generation, after the agent has died: it starts with the steps
-        that no checkpoint covers.
+        """Return the client for the next generation, after a lost agent or a regrouping. Its
+        journal starts with the steps that no checkpoint covers.
 
-        StepLost when steps between the newest checkpoint and those kept here are missing (a
+        Raises StepLost if steps between the newest checkpoint and those kept here are missing (a
         checkpoint was damaged meanwhile).
         """
         kept = [record for record in self._uncovered if record.step > plan.step]
@@ -195,7 +198,7 @@ class JournalClient:
             self._unsent += records
 
     def write(self, *records: Record) -> None:
-        """Send records; without an agent, one warning."""
+        """Send records to the agent. Warn once if it turns out to be lost."""
         if self._unsent:
             records = (*self._unsent, *records)
             self._unsent = []
@@ -212,7 +215,10 @@ class JournalClient:
             )
 
     def _caught_up(self, step: int, now_s: float) -> list[EventRecord]:
-        """The step after the newest one in the old journal was in flight when the failure came."""
+        """Return the CAUGHT_UP event if this is the step that the failure interrupted.
+
+        That is the step after the newest one in the old journal.
+        """
         lost = self._plan.last_step + 1
         if self._plan.generation == 0 or step > lost:
             return []

@@ -1,6 +1,7 @@
 """Tell the launcher how much memory this worker needs.
 
-It decides from that whether standbys fit, and how much of a device a restart must wait for.
+The launcher decides from that whether standbys fit, and how much device memory must be free again
+before it restarts a worker.
 """
 
 from __future__ import annotations
@@ -22,13 +23,16 @@ MIN_CHANGE = 0.01
 
 
 def report_set_up() -> None:
-    """Call before the slots are mapped, which would hide the set-up's peak."""
+    """Report the peak host memory of the script's set-up.
+
+    Call before the slots are mapped, which would hide that peak.
+    """
     if parking() is None:  # a hot standby that has read its rank could replace no other
         tell(SetUpEnded(environment("LOCAL_RANK"), peak_private_bytes(os.getpid())))
 
 
 class DeviceReports:
-    """Reports a rank's accelerator: as unknown at once, and then whenever it has changed.
+    """Reports the free share of a rank's device memory: first as unknown, then at each change.
 
     Longer batches and evaluations enlarge torch's cache long after the first step.
     """

@@ -51,8 +51,8 @@ class Fetched:
 class Metrics:
     """The values of `run.log` that are not in the journal yet.
 
-    Unsent metrics, by step: those of the step just completed, and of the one before if its values
-    are still being copied.
+    It holds those of the step just completed, and those of the step before if they are still being
+    copied from the device.
     """
 
     def __init__(self, *, warns: bool = True) -> None:

@@ -1,4 +1,4 @@
-"""Look into the checkpoints from before a resume, for one that lacks what is wrong with it.
+"""When a resume would lose state, look for an older checkpoint that does not have the problem.
 
 A script replaces its optimizer in step 90, which no snapshot can hold, and is killed in step 95.
 The checkpoint of step 80 is whole, so the job goes back there instead of stopping.
@@ -25,7 +25,9 @@ Going back gives up the later checkpoints, so a longer way is for a person to ch
 """
 
 MAX_STARTS = 3
-"""From one checkpoint. A script that always fails after the loss would else go back for ever."""
+"""The most starts from one checkpoint. A script that always loses the state and then fails would
+otherwise go back for ever.
+"""
 
 
 @dataclass(frozen=True)
@@ -47,15 +49,16 @@ class OlderCheckpoint:
 
 
 LacksLoss = Callable[[OlderCheckpoint], bool]
+"""Returns True if a resume from this checkpoint would not have the problem that was found."""
 
 
 def is_initial(older: OlderCheckpoint) -> bool:
-    """The `LacksLoss` of something that any step may have caused."""
+    """The `LacksLoss` for a problem that any step may have caused, so that only step 0 is safe."""
     return older.commit.step == 0
 
 
 def step_without_loss(context: RunContext, step: int, lacks_loss: LacksLoss) -> int | None:
-    """Return the newest recent checkpoint before `step` that lacks the loss, or None.
+    """Return the newest recent checkpoint before `step` that `lacks_loss` accepts, or None.
 
     Uses no collectives.
     """

@@ -1,4 +1,8 @@
-"""The options that a run is created with, and the checks of each start against them."""
+"""The options that a run is created with, and the checks of each start against them.
+
+The first start stores options such as the seed and the micro-batches per step. A later start adopts
+them, and is refused if it passes another seed, for example.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,13 @@ def require_sound_parts(context: RunContext) -> None:
     cannot be reduced.
     """
     context.driver.require_supported(context.settings, context.exchange)
+    # Collect the state only for the TypeError that this may raise.
     context.live.state.collect({}, {}, {})
 
 
 def require_place(context: RunContext) -> None:
-    """Raise Refused if a replay opens another folder, or ordinary training opens a replay's
-    lineage. Reads the lineage's log.
+    """Raise Refused if a replay (`unbroken materialize`) opens another folder than its run's, or
+    ordinary training opens a replay's lineage. Reads the lineage's log.
     """
     directory = context.settings.directory
     lineage = context.config.lineage

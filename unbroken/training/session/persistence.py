@@ -22,7 +22,7 @@ from unbroken.training.snapshots.snapshotter import Snapshotter
 
 
 class Persistence:
-    """The worker's view of what its agent has yet to write.
+    """Lets `Checkpointer` and `Ending` wait for the agent's writes, and replace a lost agent.
 
     Args:
         reattach: Opens a generation with another agent, and keeps the live state.
@@ -57,7 +57,7 @@ class Persistence:
     # Waiting for a checkpoint
 
     def settle(self, *, wait: bool) -> None:
-        """Journal a snapshot whose copy in the background has failed."""
+        """Collect the outcome of a background copy, and journal it as skipped if it has failed."""
         step = self._snapshots.saved_step
         if not self._snapshots.settle(wait=wait):
             self._journal.note(SNAPSHOT_SKIPPED.record(step, {}))

@@ -19,8 +19,8 @@ _QUIET_S = 2.0
 
 
 def wait_for_removal(link: AgentClient, clock: Clock, timeout_s: float) -> None:
-    """Wait until the files of withdrawn checkpoints are gone, so that the script can measure, copy
-    or move the folder.
+    """Wait until the files of expired checkpoints are gone, so that the script can measure, copy or
+    move the folder.
     """
     deadline_s = clock.monotonic() + timeout_s
     with suppress(OSError, UnbrokenError):

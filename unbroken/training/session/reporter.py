@@ -1,4 +1,7 @@
-"""Journal metrics at step boundaries, and wake the metric sinks when steps are committed."""
+"""Journal metrics at step boundaries, and wake the metric sinks when steps are committed.
+
+A sink is a target of the option `log_to`. `StepJournal` owns the `Reporter`.
+"""
 
 from __future__ import annotations
 

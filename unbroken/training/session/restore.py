@@ -1,7 +1,8 @@
 """Load a planned step into the live objects, and verify them.
 
-Every rank reads the planned step, and a damaged source leads to a new plan. After loading, the live
-state is hashed and compared with what was saved (I3, I5).
+`Stages.load` and `Stages.verify` call this during a recovery. Every rank reads the step that the
+coordinator has planned, and a damaged source leads to a new plan. After loading, the live state is
+hashed and compared with what was saved (I3, I5).
 
 Hashing the live state instead of the slot finds both corrupt memory and load code that changes a
 tensor. Those checksums prove that the live state is the snapshot. The state root only names it, so
@@ -76,7 +77,9 @@ class _Found(Struct, frozen=True):
 
 
 class Restorer:
-    """Performs one restore, into `resident` if given. `Generation` describes the results.
+    """Performs one restore. Its results are attributes, which `Generation` describes.
+
+    `resident` has the tensors of a survivor or hot standby, which may already hold the step.
 
     Call `load`, then `verify`, on all ranks. The ranks share what they find before each decision,
     so all take the same branch.
@@ -166,7 +169,10 @@ class Restorer:
         return self.root
 
     def _may_heal_from_peers(self, plan: Plan, memory: InMemory) -> bool:
-        """A rank that verifies its slot before the copy takes a corrupt piece from a peer."""
+        """Return True if a damaged memory snapshot is worth a second read.
+
+        In that read, each rank verifies its slot first, and takes corrupt pieces from a peer.
+        """
         if plan.source != "memory" or self._verifies_first:
             return False
         return any(self.exchange.share(bool(memory.peers), bool))
@@ -443,19 +449,21 @@ class Restorer:
         """Raise CheckFailed unless every live piece equals the stored one."""
         if self.state.other_precision:  # the pieces were verified before they were cast
             return
+        # A rank that has no stored pieces of its own checks only the shared ("logical") ones.
         if not self._has_own_pieces:
             items = [item for item in items if item.piece.scope == "logical"]
 
         unverified = [item for item in items if item.piece.pointer not in self._verified]
         changed = mismatched(unverified, self.hashes)
         forms = {item.piece.pointer: _form(item.piece) for item in items}
-        # Or added, or missing.
+        # These pieces have another dtype or shape, or exist on only one side.
         reshaped = [pointer for pointer, _ in forms.items() ^ self._forms.items()]
         wrong = sorted({*changed, *reshaped})
         if not wrong:
             return
 
-        # Only now look for excuses, because that collects the state a second time.
+        # Only now look for pieces that are allowed to differ, because that collects the state a
+        # second time.
         volatile = self._volatile(items)
         vacant = tuple(f"{pointer}/" for pointer in self.state.vacant)
         wrong = [
@@ -543,7 +551,7 @@ def _loader_state(loaded: Loaded) -> dict[str, Any]:
 
 
 def _contradicts(plan: Plan, root: str) -> bool:
-    """Return True if the plan names another root. That of an uncommitted snapshot names none."""
+    """Return True if the plan names another root. A plan for an uncommitted snapshot names none."""
     return bool(plan.state_root) and plan.state_root != root
 
 

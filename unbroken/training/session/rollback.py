@@ -1,6 +1,7 @@
-"""Go back to before a bad number. Each driver decides when, by its own rules.
+"""Roll back to a state from before an anomaly, such as a NaN or a loss spike.
 
-All ranks call each function together.
+Each driver decides when, by its own rules. All ranks call each function together. *Poison* means a
+non-finite value in the state.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def roll_back(
 def try_elsewhere(session: Session, step: int, reason: str, *, is_suspect: bool) -> NoReturn:
     """Fail as a bad sample would, so that the launcher finds out whether a device is to blame."""
     with as_step_lost(f"step {step} is tried again"):
-        # The launcher may end this process as soon as a peer exits.
+        # This is a barrier, because the launcher may end this process as soon as a peer exits.
         session.exchange.share(None, None)
     if is_suspect:
         session.context.bad_steps.report_error_moment("computing")

@@ -75,7 +75,9 @@ def has_open_session() -> bool:
 
 
 class Session:
-    """One process's part in a run.
+    """One process's part in a run: it restores the state, saves it at boundaries, and closes.
+
+    A loop calls `open` once, `boundary` between its steps, and `close` at the end.
 
     All ranks call the same methods in the same order, except for `close`.
 
@@ -197,7 +199,8 @@ class Session:
         self.journal.start()
         if context.settings.device.type != "cpu":
             self._device_reports = DeviceReports(context.settings.device, self.exchange.rank)
-        # Such a policy handles the launcher's notices itself.
+        # The launcher's notice of a lost rank interrupts a waiting collective. The async and shadow
+        # policies handle these notices themselves.
         if not context.settings.policy.continues:
             exchange = self.exchange
             context.connections.launcher.on_notice = lambda notice: exchange.interrupt()
@@ -259,7 +262,7 @@ class Session:
         Returns True if any rank requested a stop; call `stop_and_exit` then.
 
         Args:
-            flags: Those of all ranks, from the step just applied.
+            flags: The combined flags of all ranks, from the step just applied.
             last: No step follows, so wait until the snapshot is durable.
             put_off: Postpone a periodic snapshot to the next boundary.
         """
@@ -433,7 +436,7 @@ class Session:
         self.checkpointer.take_over(handover, met.owed, is_attached=met.has_joiners)
 
     def leave_corruption(self) -> None:
-        """Give up this generation's snapshots and roll back. See `IntegrityMonitor.roll_back`."""
+        """After silent data corruption, give up the snapshots and return to a verified step."""
         self.rescuer.resign()
         self.checkpointer.give_up_snapshots()
         self.checkpointer.integrity.roll_back(lambda at_most: self.recover(Rollback(at_most)).plan)
@@ -527,7 +530,7 @@ class Session:
         self._driver.release()
 
     def _at_exit(self) -> None:
-        """Close for a script that ended without `close`.
+        """Close the session of a script that has ended without calling `close`.
 
         Other ranks may still be running, so the wait for them is short.
         """

@@ -115,8 +115,9 @@ class Stages:
 
     @contextmanager
     def reporting_failure(self, cause: Cause, step: int) -> Iterator[None]:
-        """Training may continue without an agent, so keep the error for the report at the end of
-        the run.
+        """Record an error of the block for the report at the end of the run, and raise it again.
+
+        This applies if the live state is kept, because training may then continue without an agent.
         """
         try:
             yield
@@ -265,7 +266,7 @@ class Stages:
                 differences += (str(split_change),)
             differences += self._scale(scaling)
         elif context.config.anomalies.nan != "ignore":
-            # Of a sharded state each rank sees its own part.
+            # All ranks check, because each sees only its own shards.
             together(context.exchange, partial(self._require_finite, counters))
         if not self._run_id:
             restorer.notes += self._inspect_host()
@@ -324,7 +325,8 @@ class Stages:
         if not cause.keeps_state:
             self._mark("rollback")
         if isinstance(cause, Rejoin | Rollback):
-            # They name options that the script has set since, which have been put back.
+            # These notes would only name options that the script has set since the snapshot, and
+            # that the restore has put back.
             context.live.state.notes.clear()
         match cause:
             case Start() | Rejoin():

@@ -1,7 +1,8 @@
 """What a hot standby does in `Run(...)` until it is promoted.
 
-One that holds a copy of the state follows the run's checkpoints. Any other takes the page faults of
-its restore beforehand: it maps its rank's slots, and touches the host memory that it will fill.
+The aim is a short restore. If it can, the standby loads each new checkpoint into its own tensors.
+Otherwise, as with a sharded model, it takes the page faults of its restore beforehand: it maps its
+rank's slots, and touches the host memory that it will fill.
 """
 
 from __future__ import annotations
@@ -58,14 +59,14 @@ def follow_until_promoted(
     pause_s = 0.0
     while not parking.is_promoted.wait(pause_s):
         began_s = clock.monotonic()
-        # For example, it was pruned meanwhile; the restore reads what is missing.
+        # The checkpoint may be pruned meanwhile. The restore then reads what is missing.
         with contextlib.suppress(UnbrokenError, OSError):
             tier = tier_at(directory)
             newest = _newest(tier, lineage)
             if newest is not None and newest != done:
                 resident.follow(tier, newest, device, parking.is_promoted.is_set)
                 done = newest
-                # For the gradients and their buckets.
+                # Take the page faults for the gradients and their buckets ahead of the first step.
                 if device.type == "cpu" and not parking.is_promoted.is_set():
                     trained_bytes = sum(
                         one.nbytes for one in state.parameters().values() if one.requires_grad
@@ -88,7 +89,10 @@ def follow_until_promoted(
 def _prepare_restore(
     parking: Parking, directory: str, lineage: str, *, device: torch.device, clock: Clock
 ) -> None:
-    """Look at the slots again and again, because a mapping keeps those that the agent gives up."""
+    """Map this rank's slots and touch the heap, and return when the standby is promoted.
+
+    The slots are looked up repeatedly, because a mapping keeps alive those that the agent gives up.
+    """
     if not parking.rules.is_in_group:  # it has no rank yet
         parking.is_promoted.wait()
     needs_heap = device.type == "cpu"
@@ -106,7 +110,7 @@ def _prepare_restore(
 
 
 def _own_slots(directory: str, lineage: str, clock: Clock) -> list[Slot]:
-    """A spare has none."""
+    """Return the slots that this node's agent holds for this rank. A spare node has none."""
     rank = int(environment("RANK", "0"))
     with contextlib.suppress(*AGENT_ERRORS):
         link = AgentClient.open(

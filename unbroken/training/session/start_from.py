@@ -1,4 +1,7 @@
-"""Load `start_from` into a new run, on all ranks."""
+"""Load the option `start_from`, a checkpoint from elsewhere, as a new run's initial state.
+
+`Stages.load` calls this on all ranks. A run that has a snapshot resumes from that instead.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ def load_source(
             ) from error
         found = exchange.share((report.step or 0, report.damage), tuple[int, str])
         steps = {step for step, _ in found}
-        # The source's run has committed between two ranks' reads.
+        # The source run has committed between two ranks' reads, so all retry with the older step.
         if report.format == "unbroken" and len(steps) > 1:
             below = min(steps) + 1
         elif damage := next((text for _, text in found if text), ""):

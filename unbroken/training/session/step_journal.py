@@ -1,5 +1,6 @@
-"""Journal the course of a generation: its start, each step, the pauses between steps, and
-its end.
+"""Journal the course of a generation: its start, each step, the pauses between steps, and its end.
+
+After a resume, it also compares the repeated steps with their first attempts.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ from unbroken.training.timing import EvaluationTimer, latest_moments, start_fact
 
 OVERHEAD_INTERVAL_S = 60.0
 MIN_OVERHEAD_S = 10.0
-"""A shorter time says little about our share of it."""
+"""The training time before the first overhead event. A shorter one gives no useful share."""
 
 NOT_CHECKED = (
     "No step could be compared with an earlier attempt. `unbroken check` tests "
@@ -57,12 +58,12 @@ NOT_CHECKED = (
 class StepJournal:
     """Writes one generation's steps, events and metrics to the journal.
 
-    Under a policy that continues, the survivors of a loss are *detached*: their generation has
-    ended, and they keep their records in memory. They open a new one when a snapshot is due or
-    replacements join. It starts at the newest checkpoint, and repeats the records since.
+    Under the async and shadow policies, the ranks that survive a failure are *detached*: their
+    generation has ended, and they keep their records in memory. They open a new one when a snapshot
+    is due or replacements join. It starts at the newest checkpoint, and repeats the records since.
 
     Attributes:
-        plan: That of the generation in progress. A new agent replaces it.
+        plan: The restore plan of the generation in progress. `continue_in` replaces it.
         may_round: The kernels may be nondeterministic.
     """
 
@@ -101,7 +102,10 @@ class StepJournal:
             )
 
     def start(self) -> None:
-        """Journal the startup. Call on all ranks. Raises Refused if the snapshot has a loss."""
+        """Journal the startup. Call on all ranks.
+
+        Raises Refused if the plan names lost state, unless the user has allowed that.
+        """
         context = self._context
         plan = self.plan
         origin = plan.options.get("started_from")
@@ -152,7 +156,7 @@ class StepJournal:
             self._context.recording.call(partial(self._compare_interrupted, of_ranks))
 
     def in_one_message(self) -> AbstractContextManager[None]:
-        """See `JournalClient.in_one_message`."""
+        """Send the block's steps and their events to the agent in one message."""
         return self._client.in_one_message()
 
     def end(self) -> None:
@@ -198,7 +202,7 @@ class StepJournal:
         self._reporter.committed(self._context.connections.link.committed)
 
     def close_sinks(self, *, complete: bool = True) -> None:
-        """See `Reporter.end`."""
+        """Flush and close the metric sinks. `complete` includes those that were never woken."""
         self._reporter.end(complete=complete)
 
     # From one generation to the next
@@ -301,7 +305,7 @@ class StepJournal:
             self.write(COMPARED.record(step, facts))
 
     def _judge_difference(self, comparison: Comparison) -> None:
-        """Go on as inexact, or end this start. See `differing_step`."""
+        """A repeated step differs: go on as inexact, or end this start (`differing_step.py`)."""
         context, plan, step = self._context, self.plan, self._counters.step
         finding = finding_of(comparison, step, plan)
         is_evidence = comparison.evidence and not self._may_differ(comparison)
@@ -319,7 +323,8 @@ class StepJournal:
         context = self._context
         if self._has_changes or self._is_inexact or context.relaunch.has_differences:
             return True
-        # DDP then adds in another order, or the first attempt was an approximation.
+        # With moving buckets and more than two ranks, DDP may add the gradients in another order. A
+        # `--compensate` other than "replay" may have approximated the first attempt.
         may_reorder = (
             self.plan.options.get("buckets") == "moving" and context.exchange.world_size > 2
         )
@@ -346,5 +351,5 @@ def _must_repeat_steps(context: RunContext, generation: Generation) -> bool:
     # The restarts since the snapshot may have failed before their first step.
     if plan.last_step <= plan.step and plan.stored_generation >= plan.generation - 1:
         return False
-    # A quantised checkpoint or another batch split must give other ones.
+    # A quantised checkpoint or another batch split must give other results.
     return not context.config.allow_lossy and not is_inexact(generation.differences)

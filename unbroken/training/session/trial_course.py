@@ -1,6 +1,8 @@
 """Choose the steps at which a trial of `unbroken check` saves, is copied and ends.
 
-An open-ended trial goes on until it has seen the code that runs only now and then.
+A trial is one run of the script in a scratch folder. A copy of that folder stands for a kill at
+that step. An open-ended trial goes on until it has seen the code that runs only now and then: the
+end of an epoch, an evaluation and the program's own save.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ from unbroken.training.collectives.exchange import Exchange
 MAX_TRAINING_S = 120.0
 MAX_EPOCH_S = 30.0
 NUM_EACH = 3
-"""A program that keeps two checkpoints removes one at its third save."""
+"""How often an open-ended trial waits to see each kind of event. A program that keeps two
+checkpoints first removes one at its third save.
+"""
 
 
 class TrialCourse:
@@ -52,7 +56,7 @@ class TrialCourse:
         return step in self._trial.saved_steps or step in self._course.points or self.ends_at(step)
 
     def copy(self, step: int, directory: str) -> None:
-        """Call on one rank after each boundary."""
+        """Copy the run folder if this step stands for a kill. Call on rank 0 after a boundary."""
         trial = self._trial
         copies = trial.copies if step == trial.kill_step else ()
         if step in self._course.points:

@@ -1,7 +1,8 @@
 """When a rank takes a snapshot, and how it gets into a slot.
 
 `decision.py` chooses what a boundary does, from the two schedules and the ranks' flags.
-`snapshotter.py` owns the snapshots and their outcomes, and `slot_pool.py` the slots.
+`snapshotter.py` owns the snapshots and their outcomes, and `slot_pool.py` the slots. To *stage* a
+piece is to copy it into a slot, and a *fingerprint* is the hash by which replicas compare it.
 
 1. Rank 0 chooses the boundary of a checkpoint one step ahead. A memory snapshot is taken when no
    rank's flags defer it (`memory_schedule.py`). Each rank hashes its pieces, copies its share into

@@ -1,4 +1,4 @@
-"""Decide when a checkpoint is due."""
+"""Decide when a checkpoint is due. `IntervalTuner` asks at each step, and sets the interval."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class CheckpointSchedule:
 
     Attributes:
         due: Take a snapshot at the coming boundary.
-        saved_s: When the newest one was taken.
+        saved_s: When the newest snapshot for storage was taken.
         is_behind: Storage does not keep up.
         is_overdue: A snapshot has been postponed.
     """
@@ -37,7 +37,7 @@ class CheckpointSchedule:
         self._done_s = now
 
     def set_due(self, is_due: bool) -> None:
-        """Say whether the coming boundary takes one. All ranks must pass the same value."""
+        """Say whether the coming boundary takes a checkpoint. All ranks pass the same value."""
         self.due = is_due
 
     def take_over(self, saved_s: float, *, is_owed: bool) -> None:
@@ -98,7 +98,7 @@ class LongEvaluations:
             self._before = [*self._before[-1:], boundary]
 
     def expected_after(self, boundary: int) -> bool:
-        """Return True if the spacing of the last two evaluations predicts one after
-        this boundary.
+        """Return True if the spacing of the last two evaluations predicts one after this boundary.
+        Evaluations after steps 100 and 200 predict one after step 300.
         """
         return len(self._before) == 2 and boundary == 2 * self._before[1] - self._before[0]

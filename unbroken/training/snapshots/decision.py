@@ -38,14 +38,14 @@ class SaveRequest(NamedTuple):
 
 
 AFTER_TRAINERS_SAVE = SaveRequest(explicit=False)
-"""Follows a checkpoint that a trainer or a script has saved by itself.
+"""The request for a checkpoint of ours after a trainer or a script has saved one of its own.
 
 A trainer's integration asks for it on all ranks. Any other save arrives as `Flags.has_own_save`.
 """
 
 
 class BoundaryState(NamedTuple):
-    """What is equal on all ranks.
+    """The inputs of `decide` besides the flags and the request. They are equal on all ranks.
 
     Attributes:
         is_checkpoint_due: The previous boundary's `is_next_due`, or a snapshot must be retaken.
@@ -64,7 +64,7 @@ class BoundaryState(NamedTuple):
 
 
 class Snapshot(enum.Enum):
-    """The kinds, from the least to the most that training waits for."""
+    """The kinds of snapshot, ordered by how long training may wait for one."""
 
     NONE = "no snapshot"
     MEMORY = "it stays in memory, and is left out if no slot is free"
@@ -76,10 +76,10 @@ class Action(NamedTuple):
     """What a boundary does, in this order.
 
     Attributes:
-        compares_replicas: The ranks meet here anyway, so they compare their state before saving it.
-        replaces_agent: A lost agent is replaced only when there is something for it to persist.
+        compares_replicas: Compare the ranks' state before saving it. Set if they wait here anyway.
+        replaces_agent: Start a new agent. A lost one is replaced only if there is work for it.
         request: The terms of a REQUIRED snapshot.
-        checks_agent: No later step would reveal that the agent has died.
+        checks_agent: Check that the agent is alive, because no later step would reveal its death.
         is_next_due: A checkpoint is due at the next boundary.
     """
 

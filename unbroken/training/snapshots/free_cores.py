@@ -1,4 +1,8 @@
-"""Tell whether this process has CPU time to spare for work in the background."""
+"""Tell whether this process has CPU time to spare for work in the background.
+
+`MemoryPolicy` asks before it lets a thread copy a snapshot during the next step. On busy cores,
+that would slow training more than a copy at the boundary.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ class FreeCores:
         self.unclaimed = max(1.0, min(len(self._cpus), quota) - busy_threads)
         num_sharing = min(len(self._cpus), quota) / rank_cores() if on_accelerator else 1
         self._needed = MIN_IDLE_CORES * num_sharing
-        # Idle cores are of no use beyond it.
+        # Idle cores are of no use beyond the cgroup's CPU quota.
         self._quota = quota if quota < len(self._cpus) else math.inf
         self._busy_threads = busy_threads
         self._used_s = cgroups.cpu_seconds()
@@ -89,14 +93,15 @@ class FreeCores:
         return self._quota - (self._used_s - before_s) / period_s
 
     def _read_idle_s(self) -> float:
-        """The time of low-priority threads, such as our own, counts as idle, unless training has a
-        low priority too.
+        """Return the total idle time of this process's cores.
+
+        Low-priority threads, such as our own, count as idle unless training has a low priority too.
         """
         try:
             times = psutil.cpu_times(percpu=True)
         except (OSError, psutil.Error):
             return 0.0
-        # Else a container shows only its own cores, with other numbers.
+        # A shorter list means that a container shows only its own cores, with other numbers.
         if len(times) > max(self._cpus):
             times = [times[cpu] for cpu in self._cpus]
         counts_nice = os.getpriority(os.PRIO_PROCESS, 0) <= 0

@@ -1,5 +1,8 @@
 """Tell the user and the agent when this rank's memory snapshots or step records stay behind, and
 when they have caught up.
+
+For example, slow storage keeps all slots busy for a minute, so a failure would repeat more steps
+than usual. The log and `unbroken status` then name the cause.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ class _Gap:
 
 
 class LagReporter:
-    """Sends a message only when the cause changes. Uses no collectives."""
+    """Reports one rank's lag to the agent whenever its cause changes. Uses no collectives."""
 
     def __init__(self, connections: Connections, step: int) -> None:
         self._connections = connections
@@ -54,10 +57,10 @@ class LagReporter:
         """Call at each boundary.
 
         Args:
-            step: That of the boundary.
-            generation: The one in progress.
-            snapshot_step: That of this rank's newest snapshot of any kind.
-            obstacle: What keeps this rank from taking the next, if anything does.
+            step: The step of this boundary.
+            generation: The generation in progress.
+            snapshot_step: The step of this rank's newest snapshot of any kind.
+            obstacle: What keeps this rank from taking the next snapshot, if anything does.
             refusal: Why this boundary has no step record, or "".
         """
         now_s = COST_CLOCK.monotonic()

@@ -1,6 +1,7 @@
 """Plan the memory that a run adds on one node.
 
-The functions are pure and accept tensors on the meta device.
+`slot_planning.py` uses the plan to choose how many slots each rank gets, and which are on disk. The
+functions are pure and accept tensors on the meta device.
 
 The last two slots move to disk instead of being dropped. With one slot, a kill during the copy
 would leave no snapshot.
@@ -165,8 +166,8 @@ def on_disk(plan: MemoryPlan) -> MemoryPlan:
 
 
 def must_give_back(plan: MemoryPlan, available_bytes: int) -> bool:
-    """Return True if the job has used up most of the headroom that the plan has left it, and the
-    slots hold more than the rest.
+    """Return True if the slots should move to disk: less than half of the planned headroom is free,
+    and the slots hold more memory than is free.
     """
     return available_bytes < min(plan.snapshot_bytes, plan.available_bytes * HEADROOM / 2)
 
@@ -240,6 +241,8 @@ def future_moments(
         if getattr(optimizer, "state", None):
             continue
         for number, group in enumerate(optimizer.param_groups):
+            # SGD keeps one tensor per parameter if it has momentum. Others are assumed to be like
+            # Adam, which keeps two, or three with amsgrad.
             num = (
                 int(bool(group["momentum"]))
                 if isinstance(optimizer, torch.optim.SGD)

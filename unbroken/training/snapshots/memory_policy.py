@@ -1,4 +1,8 @@
-"""Whether this rank can afford a memory-only snapshot, and whether its copy may trail the step."""
+"""Whether this rank can afford a memory-only snapshot, and whether its copy may trail the step.
+
+`Checkpointer` asks before each step, and reports how each snapshot went. A copy *trails* if a
+thread makes it during the next step, so that training does not wait at the boundary.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +49,13 @@ The training thread spends most of a long step outside Python.
 class MemoryPolicy:
     """Learns from the costs and failures of one rank's snapshots. It takes none itself.
 
-    All ranks take them at the same boundaries, each in the way that suits it.
+    All ranks take snapshots at the same boundaries, but each decides whether its own copy trails.
 
     Attributes:
         is_missing: This rank has no part of the newest memory snapshot.
         point: That snapshot's step, and whether it is early.
-        are_steps_short: This rank's vote for `Flags.steps_short`.
+        are_steps_short: This rank finds the steps too short for step records. The ranks' votes are
+            combined in `Flags.steps_short`.
     """
 
     def __init__(
@@ -91,7 +96,7 @@ class MemoryPolicy:
         self._was_recorded = settings.config.rescue  # a guess, until this process has made a step
         self._refusal = ""
         self._record_s = 0.0  # of a record that was made only for the snapshot at its boundary
-        self._start_s = 0.0  # what starting the last one has cost the training thread
+        self._start_s = 0.0  # what starting the last copy has cost the training thread
         self._needs_slots = step == 0  # the optimizer has no state yet, so the slots are too small
         self._num_discards = 0
         self._paused_until_s = 0.0
@@ -157,7 +162,10 @@ class MemoryPolicy:
         self.is_missing = True
 
     def prefers_trailing(self) -> bool:
-        """Only the training thread can get larger slots, so it makes the copy that needs them."""
+        """Return True if the next snapshot should be copied in the background.
+
+        Only the training thread can get larger slots, so it makes the copy that needs them.
+        """
         return self._may_trail() and not self._needs_slots
 
     # The outcomes
@@ -169,7 +177,7 @@ class MemoryPolicy:
         self._charge(stall_s, trails=False)
 
     def missed(self, error: str) -> None:
-        """Record that it has failed or, without an `error`, has found no slot."""
+        """Record that a snapshot has failed or, without an `error`, has found no slot."""
         self._failure = error
         if error:
             self.schedule.failed()

@@ -21,7 +21,7 @@ step.
 """
 
 RESERVED = 0.005
-"""The share that snapshots keep whatever that work costs.
+"""The share of the training time that snapshots keep, whatever the work at every step costs.
 
 With replicas it is half as much: only a kill during the update then needs a snapshot.
 """
@@ -35,10 +35,10 @@ EARLY_BUDGET = 0.0025
 """The further share for the snapshots before evaluations and saves."""
 
 FIRST_AFTER_S = 2.0
-"""The training time before each of the first ones, whose usual cost is not known yet."""
+"""The training time before each of the first snapshots, whose usual cost is not known yet."""
 
 SAMPLING_S = 0.25
-"""What those may cost together beyond the budget, besides the slowest."""
+"""What the first snapshots may cost together beyond the budget, not counting the slowest one."""
 
 FIRST_TRAILING_S = 0.01
 """The assumed cost of the first snapshot that is copied behind a step."""
@@ -68,6 +68,8 @@ def is_affordable(
 ) -> bool:
     """Return True if the training time since the last snapshot pays for another.
 
+    With a budget of 1 %, a snapshot that costs 0.2 s is affordable after 20 s of training.
+
     Args:
         costs_s: The training time that each of the recent snapshots has cost. Their median counts,
             so that one outlier causes no long gap.
@@ -80,7 +82,9 @@ def is_affordable(
 
 
 def _needs_more_samples(costs_s: Sequence[float]) -> bool:
-    """The first snapshot also lays out the state, and the next ones are the first in their slots.
+    """Return True while too few snapshots have been timed to trust their cost.
+
+    The first snapshot also lays out the state, and the next ones are the first in their slots.
 
     A slow one would cause a gap of 100 times its cost, in which no other sample corrects it.
     """
@@ -88,7 +92,7 @@ def _needs_more_samples(costs_s: Sequence[float]) -> bool:
 
 
 class MemorySchedule:
-    """One rank's account of its snapshots, including those for checkpoints.
+    """Tracks what one rank's snapshots cost, checkpoints included, and when it can afford more.
 
     Args:
         every: The option `snapshot_every`. None chooses the boundaries automatically.
@@ -137,7 +141,7 @@ class MemorySchedule:
         return self._slowdown.seconds
 
     def charge(self, seconds: float) -> None:
-        """Take other protection's time out of the budget.
+        """Take the time of other protection, such as step records, out of the snapshots' budget.
 
         No debt builds up, so snapshots return soon after that work has stopped.
         """
@@ -161,8 +165,8 @@ class MemorySchedule:
             return False
         costs_s = self._expected_costs_s(trails)
         trained_s = now_s - self._ended_s
-        # Each checkpoint restarts that time. A cost that no interval pays for would otherwise never
-        # be measured again.
+        # Each checkpoint resets `trained_s`, so count from the last trailing snapshot if that is
+        # old. A cost that no interval pays for would otherwise never be measured again.
         if trails and now_s - self._trailed_s >= COST_LIFETIME_S:
             trained_s = now_s - self._trailed_s
         spent_s = self._spent_s
@@ -204,7 +208,7 @@ class MemorySchedule:
         return self._clock.monotonic() >= max(self._early_due_s, self._retry_s)
 
     def took_early(self, cost_s: float) -> None:
-        """Record such a snapshot. It does not delay the others."""
+        """Record an early snapshot. It has its own budget, so it does not delay the others."""
         self._early_due_s = self._clock.monotonic() + max(
             cost_s / EARLY_BUDGET, GAP_PER_NODE_S * (self._num_nodes - 1)
         )

@@ -1,9 +1,9 @@
-"""The part of a rank's state that stays the same from boundary to boundary.
+"""Cache the list of a rank's pieces, so that step records and snapshots need not walk the model.
 
 Walking a large model takes far more than a step record may cost, and is a large part of a memory
-snapshot's stall. The walk is therefore repeated only when a cheap marker has changed. A checkpoint
-makes its own, unless it is a periodic one between short steps, or promotes a memory snapshot or a
-rescue.
+snapshot's stall. The walk is therefore repeated only when a cheap *marker* has changed: a summary
+of the tensors' shapes, dtypes and identities. A checkpoint makes its own walk, unless it is a
+periodic one between short steps, or stores an existing memory snapshot or rescue.
 """
 
 from __future__ import annotations
@@ -53,14 +53,14 @@ class Values(NamedTuple):
 class Outline:
     """One walk of the state, made at a boundary.
 
-    Together, its four lists are the pieces of a snapshot.
+    The pieces of a snapshot are `fixed`, `model_tensors`, `optimizer_state()` and `moving()`.
 
     Attributes:
         fixed: The pieces that are no tensors and rarely change, such as names, modes and the
             environment.
         model_tensors: The parameters and buffers.
         layout: A digest of the names and positions of the model's and the optimizers' tensors.
-        classify: See `Differences.classifier`.
+        classify: Describes those of the given pieces that may turn out to differ between ranks.
     """
 
     def __init__(self, live: LiveState) -> None:

@@ -1,8 +1,10 @@
 """Tell the user at once when snapshots are being rejected, and stop the run if it was asked to
 (I21).
 
-A worker logs the problem and reports it to the agent. The agent journals it and shows it to
-`status`, the dashboard, the health monitor and the launcher, until a later checkpoint is committed.
+A run is *unprotected* if its newest steps cannot be saved, as when the state holds a value that
+cannot be stored. A worker logs the problem and reports it to the agent. The agent journals it and
+shows it to `status`, the dashboard, the health monitor and the launcher, until a later checkpoint
+is committed.
 """
 
 from __future__ import annotations
@@ -96,7 +98,7 @@ class Protection:
         if step == heard_at and not last:
             return
         self._unconfirmed = None
-        # Retaken, or followed by a commit.
+        # The failure no longer matters if its snapshot was retaken, or a commit has followed.
         is_settled = failure not in link.failures or link.has_committed(failure.step, False)
         if not (failure.poisoned or failure.fenced or failure.abandoned or is_settled):
             self.reject(failure.step, failure.text, DIVERGED if failure.diverged else STORAGE)

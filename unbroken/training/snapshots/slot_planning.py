@@ -1,5 +1,7 @@
-"""Divide the staging of a snapshot among the ranks of a node, and plan the memory for
-their slots.
+"""Divide the copying of a snapshot among the ranks of a node, and plan the memory for their slots.
+
+Eight DDP ranks hold the same weights, so each copies (*stages*) about an eighth of them.
+`Checkpointer.reserve` makes the plan after each restore or regrouping.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ def plan_slots(
     *,
     gradient_bytes: int,
 ) -> SlotPlan:
-    """Call on all ranks.
+    """Agree on the slots of this node's ranks. Call on all ranks.
 
     Args:
         items: The state as it is now.
@@ -85,7 +87,8 @@ def plan_slots(
     node_free_bytes = min(free[other] for other in node_ranks)
     memory = plan_memory(node_needs, node_free_bytes, peer_bytes)
     launch = tell(Ask())
-    # The free memory at a start says nothing about the job's peak.
+    # If the job has run out of memory before, put the slots on disk. The free memory at a start
+    # says nothing about the job's peak.
     if any(killed) or (launch is not None and launch.lacks_memory):
         memory = on_disk(memory)
 

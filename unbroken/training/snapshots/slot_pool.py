@@ -41,6 +41,9 @@ class SlotPool:
         needed       is outstanding, or is the newest                a memory snapshot
         on its way   is the newest, and some node or copy lacks it   (no new one is begun)
 
+    The agent *holds* a slot while it needs the contents. The *outcome* of a snapshot is the agent's
+    report that its checkpoint was committed, has failed or was superseded.
+
     Uses no collectives. Only `publish` may be called outside the training thread.
 
     Args:
@@ -87,7 +90,7 @@ class SlotPool:
         self._unwritten_step = unwritten_step
         self._incomplete_step = -1
         self._awaited_until: dict[Slot, float] = {}
-        """For the slots whose snapshot is meant for storage."""
+        """For each slot whose snapshot is meant for storage, when the wait for its outcome ends."""
 
     # Getting and returning slots
 
@@ -95,7 +98,7 @@ class SlotPool:
         """Get the planned slots. Their pages are prepared in the background."""
         self.memory = memory
         self.reserve(size_bytes, wait=False)
-        Slot.map_ahead([])  # those of a standby that are still needed are ours now
+        Slot.map_ahead([])  # drop the mappings that a hot standby has made in advance
 
     def find_device(self, items: Sequence[Item]) -> None:
         """Set `device` if any of these items is on an accelerator."""
@@ -148,7 +151,7 @@ class SlotPool:
         return True
 
     def move_to_disk(self) -> None:
-        """The agent keeps the newest snapshot until the next one."""
+        """Replace the slots with files. The agent keeps the newest snapshot until the next one."""
         logger.warning(
             f"rank {self.rank}: host memory is running out, so snapshots are now staged on disk, "
             "which is slower"
@@ -310,7 +313,7 @@ class SlotPool:
     def _is_outstanding(self, slot: Slot) -> bool:
         """Return True for a snapshot that is meant for storage and has no outcome yet.
 
-        The agent may not have held it.
+        This may be true before the agent holds the slot.
 
         This times out: if another rank lacks the snapshot, no outcome arrives until a newer one,
         which needs this slot.
@@ -344,7 +347,7 @@ class SlotPool:
     def _is_newest_on_its_way(self) -> bool:
         """Return True until all nodes have the newest memory snapshot and its copies.
 
-        If others overtook it, no copy might ever end.
+        If newer snapshots kept replacing it, no copy to a peer might ever finish.
         """
         if self._newest is None or not self._newest.memory_only or self._newest_gives_way():
             return False

@@ -2,7 +2,8 @@
 
 Its kernels and copies compete with those of training, and no timer on the host shows that.
 Neighbouring steps with and without a snapshot are therefore compared. Steps also vary with their
-data, so a job with uneven steps leaves out more snapshots, until the pairs have settled the matter.
+data, so a job with uneven steps leaves out more snapshots, until enough such *pairs* have been
+compared. `MemorySchedule` charges the result to the snapshots' budget.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ RUN_STEPS = 8
 """A pair compares the medians of at most this many steps on each side."""
 
 LARGE_SHARE = 0.03
-"""While a cost of this share of a step could hide in the noise, the trial takes turns."""
+"""While a cost of this share of a step could hide in the noise, steps with and without a snapshot
+alternate, for up to `TRIAL_PAIRS` pairs.
+"""
 
 DOUBTFUL_STREAK = 8
 LATER_STREAK = 100

@@ -71,8 +71,10 @@ class Snapshotter:
     """Copies one rank's state into a slot, one snapshot at a time. Uses no collectives.
 
     Attributes:
-        replicas: The ranks that share the staging with this one. By default it stages everything.
-        frozen_checks: Needs the ranks' verdict on each memory snapshot.
+        replicas: The ranks that hold the same tensors, and copy a share each. By default this rank
+            copies everything.
+        frozen_checks: Chooses which frozen weights a memory snapshot reads. Each boundary must call
+            its `conclude`.
         saved_step: The step of the newest snapshot that is to be persisted, or -1.
         pending: The newest snapshot whose checkpoint is still expected.
         error: Why the last `take` failed, or "" if it succeeded or only found no free slot.
@@ -197,7 +199,8 @@ class Snapshotter:
     ) -> bool:
         """Begin a memory-only snapshot that is copied behind the next step.
 
-        Returns False if no slot is free. `take_trailed` has the outcome.
+        Returns False if no slot is free. `take_trailed` has the outcome. With `is_polite`, the
+        thread uses only CPU time that nothing else wants.
 
         Raises:
             UnbrokenError: The agent is lost.
@@ -240,7 +243,7 @@ class Snapshotter:
     def stop_trailing(self) -> bool:
         """Let a trailing snapshot finish, or else cancel it.
 
-        Returns False if it is blocked. For the rescue thread.
+        The rescue thread calls this. Returns False if the copy is blocked.
         """
         trailing = self._trailing
         if trailing is None:

@@ -1,8 +1,10 @@
-"""Take a boundary's memory snapshot behind the next step.
+"""Copy a boundary's memory snapshot in a thread, while the next step computes.
 
-The step record has the small state by value, and evidence against writes to the large state. The
-training thread therefore only claims a slot. A thread lays it out, copies the large tensors, and
-marks it READY if the evidence still holds (I18).
+Weights and optimizer state normally change only in the update, which waits for the copy. The step
+record has a copy of the small state, and *evidence*, such as version counters, that would show an
+earlier write to the large state (`rescue/boundary.py`). The training thread therefore only claims a
+slot. A thread lays it out, copies the large tensors, and marks it READY if the evidence still holds
+(I18).
 
 Checkpoints are not taken in this way. They are rare, and a copy at the boundary needs no such
 evidence.
@@ -31,7 +33,7 @@ from unbroken.training.snapshots.slot_pool import SlotPool
 
 
 class Recorded(Protocol):
-    """A boundary with a step record. See `training.rescue.boundary.Boundary`."""
+    """What a trailing snapshot needs of a step record. `rescue.boundary.Boundary` implements it."""
 
     step: int
     watched: list[Item]
@@ -90,7 +92,7 @@ class TrailingSnapshot:
         digest: Gets the fingerprints after that, to spare the training thread a pass over them.
 
     Attributes:
-        python_s: See `Reading.python_s`.
+        python_s: The CPU time of the work per piece, most of which holds the GIL.
         capture_s: The time from the boundary until the slot was READY.
     """
 
@@ -169,7 +171,8 @@ class TrailingSnapshot:
         failpoint("trail.copied")
         complete |= reading.fingerprints | of_others
         recorded = self._recorded
-        # Only an audit has more to say than about the watched tensors.
+        # An audited boundary has hashes of the optimizer's state too. Any other has evidence only
+        # about the watched tensors.
         evidenced = complete if recorded.is_audited else [item.piece for item in recorded.watched]
         fingerprints = {piece.pointer: complete[piece] for piece in evidenced if piece in complete}
         constant = {piece.pointer: one.fingerprint for piece, one in staged.items()}
