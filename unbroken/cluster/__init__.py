@@ -39,7 +39,10 @@ if TYPE_CHECKING:
 
 
 def start(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bool]:
-    """`cluster.launch.launch`, with a clear error when torch is not installed."""
+    """Run `unbroken run` with these arguments. Returns the outcome, and whether --json was given.
+
+    Raises MissingExtra if torch is not installed.
+    """
     with _importing():
         from unbroken.cluster.launch import launch
     return launch(argv, say)
@@ -65,7 +68,7 @@ def script_of(argv: Sequence[str]) -> str:
 
 @contextmanager
 def _importing() -> Iterator[None]:
-    """Import the launcher, which needs torch, though it may never import it."""
+    """Wrap an import of the launcher: check that torch is installed, without importing torch."""
     require_torch()
     if importlib.util.find_spec("torch") is None:
         raise MissingExtra("torch", "torch")

@@ -1,4 +1,4 @@
-"""Run `unbroken dashboard` beside a launcher.
+"""Run `unbroken dashboard` beside the launcher of rank 0, for `unbroken run --dashboard`.
 
 It is a separate process that only reads files, so it cannot affect training (I17).
 """
@@ -49,6 +49,7 @@ class DashboardSupervisor:
         self._closing.set()
 
     def _target(self) -> tuple[str, str] | None:
+        """Return the folder and the lineage to show, or None if this node serves no dashboard."""
         if run := self._links.run:
             return run[:2] if run[2] == 0 else None
         # Only node 0 records its launch.

@@ -1,4 +1,7 @@
-"""Test one device with a memory pattern and a matrix product."""
+"""Test one device with a memory pattern and a matrix product.
+
+The workers of `unbroken preflight` and of a node test (`node_test.py`) each test their device.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +97,7 @@ def _check_memory(device: torch.device, size_bytes: int) -> None:
 
 
 def _check_product(device: torch.device, size: int) -> float:
-    """Return the best rate.
+    """Multiply two matrices several times, check the results, and return the best FLOP/s.
 
     Products of small integers are exact in any order, so the row sums can be verified on the host.
     """

@@ -1,4 +1,7 @@
-"""Tell `health_notify` that a launch has finished, stopped or failed. Node 0 does that."""
+"""Send an alert to `health_notify` when a launch has finished, stopped or failed.
+
+Only node 0 sends it. The text is, for example, "Finished after 2:03:10."
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,13 @@ CTRL_C_WAIT_S = 3.0
 """How long a launcher waits for its remaining alerts: at its end, and after Ctrl-C."""
 
 END_TELLER_VARIABLE = "UNBROKEN_END_TELLER_PID"
-"""The launcher that tells of the end. Those inside its command then do not."""
+"""The pid of the launcher that sends the alert. Launchers inside its command send none."""
 
 
 def events_destination(options: HealthOptions | None) -> Destination | None:
     """Return where the job's events go, or None if nobody wants them.
 
-    `unbroken check` kills its jobs on purpose, which is no news.
+    `unbroken check` kills its jobs on purpose, so those jobs send no events.
     """
     if options is None or not options.wants_events or trial_in_force() is not None:
         return None
@@ -66,7 +69,7 @@ def options_in_force() -> HealthOptions | None:
 
 
 def describe_end(outcome: Outcome, elapsed_s: float) -> tuple[str, str] | None:
-    """Return the event and the text for a launch's end, or None if giving up has told of it."""
+    """Return the event and the text for a launch's end, or None if `giving_up` has alerted."""
     minutes, seconds = divmod(round(elapsed_s), 60)
     hours, minutes = divmod(minutes, 60)
     after = f"after {hours}:{minutes:02}:{seconds:02}"

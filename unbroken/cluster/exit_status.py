@@ -25,7 +25,7 @@ class ExitStatus(Struct, frozen=True):
 
 
 class EndFacts(Struct, frozen=True, kw_only=True):
-    """What is known after the last process of a launch.
+    """What a launcher knows when the last process of its launch has ended.
 
     Attributes:
         leader: The leader's verdict, or None if a signal has interrupted the launcher.
@@ -33,9 +33,9 @@ class EndFacts(Struct, frozen=True, kw_only=True):
         stop_is_failure: A stopped job exits with 128 + n. False only with `on_signal=stop`.
         has_other_nodes, has_rendezvous: The job has several nodes, and our own leader for them.
         verdict: What the end of an attached command's last round means.
-        has_run: That command has begun a training.
-        inner: How the last launcher inside it has ended, or None if it has died.
-        awaited: An unfinished run that a restart has not opened again.
+        has_run: The attached command has begun a training.
+        inner: How the last launcher inside that command has ended, or None if it has died.
+        awaited: The folder of an unfinished run that a restart has not opened again.
         left_out: Why a command that has ended with 0 has not done its work.
         over_budget: What to say if the job has stopped because its budget is spent.
     """
@@ -67,7 +67,8 @@ def exit_status(facts: EndFacts) -> ExitStatus:
         return ExitStatus(script_code or 1, f"{ended}, and the launcher inside it did not finish")
     if training.code or training.end_signal:
         return training
-    # A launcher inside the command does not know what an earlier one has left unfinished.
+    # A launcher inside the command may report success, because it does not know of a run that an
+    # earlier launcher has left unfinished.
     if facts.awaited and (script_code or (verdict.is_delegated and stop is None)):
         reason = f"the run in {facts.awaited} was not reopened. {NOT_REOPENED}"
         return ExitStatus(script_code or Refused.exit_code, reason)
@@ -82,7 +83,7 @@ def exit_status(facts: EndFacts) -> ExitStatus:
 
 
 def _own_status(facts: EndFacts) -> ExitStatus:
-    """Return how the workers of this very launcher have ended."""
+    """Return the status of a launch whose end no launcher inside the command has decided."""
     leader, stop = facts.leader, facts.end_signal
     if stop is None:
         assert leader is not None

@@ -21,9 +21,12 @@ def announce(
     target: Destination | None,
     clock: Clock,
 ) -> None:
-    """Call on one node, while the agent still runs. `target` is `health_notify`."""
+    """Journal that the launcher has given up, and send an alert to `target` (`health_notify`).
+
+    Call on one node, while the agent still runs.
+    """
     facts = msgspec.to_builtins(gave_up)
-    # The run may belong to another job.
+    # After these exit codes the run may belong to another job, so its journal is left alone.
     if exit_code not in (NoCheckpoint.exit_code, Refused.exit_code):
         monitor.note(GAVE_UP, {"end": clock.monotonic()}, facts)
     if target:

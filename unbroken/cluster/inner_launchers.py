@@ -1,4 +1,9 @@
-"""Run our launcher in place of torchrun's and DeepSpeed's, in the process that calls them."""
+"""Run our launcher in place of torchrun's and DeepSpeed's, in the process that calls them.
+
+In `unbroken run --attach DIR -- bash job.sh`, the script may call `torchrun train.py`. The import
+hooks then apply these patches, and our launcher starts the workers with torchrun's flags. It is the
+*inner* launcher, and the `unbroken run` around the script is its *supervisor*.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ def patch_torchrun(module: ModuleType) -> None:
 
         rank_argument = [] if module.get_use_env(args) else [f"--local-rank={LOCAL_RANK}"]
         flags = flags_of(module.get_args_parser(), args)
-        flags.pop("run_path", None)  # it only saves a process
+        flags.pop("run_path", None)  # --run-path only saves a process, so it is ignored
         _launch(
             attachment, flags, [args.training_script, *rank_argument, *args.training_script_args]
         )
@@ -113,7 +118,7 @@ def _deepspeed_flags(args: Namespace, nodes: Sequence[Sequence[int]]) -> dict[st
 def _attachment() -> Attachment | None:
     """Return the attachment if a launcher in this thread is to be replaced.
 
-    One that a rank starts is the script's own business.
+    A launcher that one of the job's ranks starts is left as it is.
     """
     attachment = attachment_in_force()
     if attachment is None or attachment.is_rank:

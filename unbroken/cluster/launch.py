@@ -78,7 +78,10 @@ def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bo
 def _launch(
     argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
 ) -> tuple[Outcome, bool] | None:
-    """Returns None if the tasks of a Slurm step must start again as one job."""
+    """Run the command line once, and return what `launch` returns.
+
+    Returns None if the tasks of a Slurm step turn out to be one job, and must start again as such.
+    """
     scratch = scratch_directory(SCRATCH_PREFIX)
     keep = False
     try:
@@ -104,7 +107,7 @@ def _launch(
         if outcome is None:
             return None
         tasks.finish(outcome.exit_code)
-        if outcome.log_dir is not None:  # of a launcher inside the command
+        if outcome.log_dir is not None:  # a launcher inside the command has kept the logs
             return outcome, command.wants_json
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:
@@ -119,6 +122,7 @@ def _launch(
 
 
 def _links(command: Command, scratch: str, say: Callable[[str], None]) -> WorkerLinks:
+    """Create the socket through which the processes below this launcher talk to it."""
     how, *argv = command.program
     state = State(
         is_shell_script=how == "--exec" and is_shell_script(argv),
@@ -134,6 +138,7 @@ def _links(command: Command, scratch: str, say: Callable[[str], None]) -> Worker
 
 
 def _attach_one_folder(command: Command, argv: Sequence[str], say: Callable[[str], None]) -> bool:
+    """Return True if all tasks of the Slurm step attach the same command to the same folder."""
     if command.attached_step is None or command.attachment is None:
         return False
     timeouts = command.endpoint.rules.timeouts
@@ -143,8 +148,8 @@ def _attach_one_folder(command: Command, argv: Sequence[str], say: Callable[[str
 
 
 def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
-    """If this launcher runs inside an attached command, tell its supervisor what that needs to
-    recover from its death.
+    """If this launcher runs inside an attached command, register it with the `unbroken run` around
+    that command (the supervisor), which has to recover if this launcher dies.
     """
     attachment = attachment_in_force()
     if attachment is None or not attachment.is_rank:
@@ -154,7 +159,8 @@ def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
         return
     links.supervisor = attachment.link
     links.launch.failed_s = outer.failed_s
-    # On several nodes, the others rescue the step.
+    # Only the workers of a single node commit their step when this launcher dies. On several nodes,
+    # the other nodes rescue the step.
     links.launch.is_supervised = command.config.max_nodes == 1
     if links.launch.is_supervised:
         links.launch.id = outer.id
@@ -165,7 +171,8 @@ def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
 def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], None]) -> Surroundings:
     """Export the workers' variables, and create what the launcher depends on. Starts no process."""
     clock, end_signals = SystemClock(), named(command.end_signals) | set(ALWAYS)
-    # A launcher inside an attached command would take the default for the user's choice.
+    # Export only a timeout that the user gave. A launcher inside an attached command would take an
+    # exported default for the user's choice.
     if (timeouts := command.endpoint.rules.timeouts).is_given:
         os.environ[NODE_TIMEOUT_VARIABLE] = str(timeouts.node_s)
     os.environ[NODE_NAME_VARIABLE] = command.node_name
@@ -178,7 +185,7 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
             command.attachment, link=links.path, supervisor=os.getpid()
         ).encoded()
         export_plugins()
-        # The order of a set of strings is a random draw too.
+        # Fix the hash seed, so that a set of strings has the same order after a restart.
         if early_option("launch", "launch_record") != "off":
             os.environ.setdefault("PYTHONHASHSEED", "1")
     monitor, attachment = ProgressMonitor(links), attachment_in_force()

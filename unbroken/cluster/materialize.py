@@ -1,4 +1,5 @@
-"""Recompute a checkpoint that is not stored, and verify it against the run's journal.
+"""`unbroken materialize`: recompute the checkpoint of a step that is not stored, and verify it
+against the run's journal.
 
 Training is deterministic, so the user's script can replay from the nearest earlier checkpoint. The
 replay writes to a branch and never modifies the run's lineage. The journal is validated first, each
@@ -243,6 +244,7 @@ def _judged(
     commit: CommitEntry,
     outcome: Literal["made", "there"],
 ) -> Materialized:
+    """Compare a finished replay with the run's journal, and return the result."""
     proof = prove(source, replay, base, commit)
     return Materialized(
         outcome=outcome if proof.parted is None else "parted",

@@ -57,8 +57,9 @@ STANDBY_COST = (
 class Node:
     """One launch on one node: its worker pool, its launcher's loop and the helpers beside them.
 
-    The pool can outlive a launcher. That happens when a command joins the other copies that a
-    platform has started, and when a script goes on after a program was given up.
+    `launch` creates it and calls `run`. One pool may serve several `Launcher` loops in turn. A new
+    loop begins when a command that a platform has started once for each rank joins its other
+    copies, and when a shell script goes on after the restarts of one of its programs have failed.
 
     Raises:
         Fenced: The job of an attached command is running already.
@@ -89,7 +90,10 @@ class Node:
         self._gave_up: GiveUpReport | None = None
 
     def run(self) -> Outcome | None:
-        """Returns None if the tasks of a Slurm step must start again as one job."""
+        """Run the job to its end, close everything, and return the outcome.
+
+        Returns None if the tasks of a Slurm step turn out to be one job, and must start again.
+        """
         around = self._around
         is_replaced = False
         try:
@@ -113,7 +117,7 @@ class Node:
             return None
         status = exit_status(self._end_facts(left_out))
         others = self._inner_outcomes()
-        if self._verdict.is_delegated:  # that launcher has recorded the end, and has waited
+        if self._verdict.is_delegated:  # a launcher inside the command has done what `_end` does
             inner, failures = self._inner_outcome(), tuple(self._launcher.history)
             outcome = _delegated_outcome(status, inner, failures, self._seconds())
             others = others if inner is None else others[:-1]
@@ -135,7 +139,7 @@ class Node:
         if job is None:
             return
         launcher, stops = self._launcher, self._links.state.stops
-        # Only the workers may have got it.
+        # A stop signal may have reached only the workers. It then counts as the launcher's own.
         if reports_unfinished(self._command.config) and not job.exit_code and job.round in stops:
             launcher.end_signal = launcher.end_signal or signal.Signals[stops[job.round]]
         self._gave_up = self._report_giving_up(job)
@@ -178,9 +182,11 @@ class Node:
         return gave_up
 
     def _run_rest_of_command(self, last: JobState | None) -> None:
-        """After a program was given up, let its parent go on as under the plain command.
+        """Let an attached command go on after restarts have not helped one of its programs.
 
-        Later programs get restarts of their own.
+        In a script with `python train.py; python eval.py`, the shell gets the exit code of
+        `train.py` and continues, as it would without unbroken. Later programs get restarts of their
+        own.
         """
         command, around = self._command, self._around
         while last is not None and last.exit_code and self._pool.give_up():
@@ -197,7 +203,8 @@ class Node:
             if launcher.end_signal is not None:
                 self._launcher.end_signal = launcher.end_signal
                 return
-        # With only their own errors, those programs would have failed under the plain command too.
+        # Programs that exited with 1 raised their own errors, and would have failed without
+        # unbroken too. If the script has ended with 0 regardless, its end counts as the job's.
         if set(self._links.state.given_up) == {1} and not self._verdict.script_code:
             self._job = last
 
@@ -215,7 +222,7 @@ class Node:
 
     @property
     def _is_spare(self) -> bool:
-        """A spare exits while the other nodes still commit."""
+        """True if this node has no ranks. A spare exits while the other nodes still commit."""
         meeting = self._launcher.meeting
         job = meeting.peek()
         return job is not None and bool(job.members) and job.index_of(meeting.node.id) is None
@@ -238,7 +245,7 @@ class Node:
         return f"the budget is spent, and the job is not finished ({REMEDY.lower()})"
 
     def _close_attached(self) -> str:
-        """End the keeping of the job's files. Returns why an exit with 0 is no success, or ""."""
+        """Close the attached command's service. Returns why an exit with 0 is no success, or ""."""
         if self._attached is None:
             return ""
         pool, job = self._pool, self._job
@@ -335,7 +342,8 @@ def _pool(
         server = ForkServer(
             command.preload, f"{links.path}.imports" if command.learns_imports else ""
         )
-        # By default there are none, except before a planned change of nodes.
+        # Only `--standby N` gives a count. By default, hot standbys are started only before a
+        # planned change of nodes.
         if count := 0 if isinstance(command.standby, str) else command.standby:
             around.say(f"--standby {count}: {STANDBY_COST}")
         fits_job = command.standby == "hot"
@@ -372,7 +380,8 @@ def _pool(
 def _meeting(command: Command, around: Surroundings, vote: TaskVote | None) -> Meeting:
     arguments = command.endpoint, command.options, around.clock
     if command.has_rendezvous:
-        # A launcher inside a command has no --attach. `unbroken check` leaves that folder alone.
+        # A launcher inside a command has no --attach flag, so the folder comes from the
+        # environment. `unbroken check` must leave that folder alone.
         attachment = attachment_in_force() if trial_in_force() is None else None
         return Rendezvous(*arguments, attachment.directory if attachment else "")
     if command.config.max_nodes > 1:

@@ -1,5 +1,5 @@
 """The worker of a node test: check this rank's host and device, then run a collective with the
-other node of its pair.
+other node of its pair. The leader orders such tests to find a bad node (`leader/node_tests.py`).
 
 It writes its progress to the file that its argument names, so that the launcher can tell where it
 has failed, hung or died.

@@ -19,9 +19,9 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
     `log_dir` is where the workers' output and error files and the list of failures are, or None if
     nothing failed. `end_signal` is the signal that stopped the job, and `committed` the newest
-    committed step then, if known. `evicted` lists the parts left out. `is_spare` means that this
-    node had no ranks at the end, and `node_index` is its index otherwise. `is_over_budget` means
-    that the job has stopped unfinished because its budget is spent.
+    committed step then, if known. `evicted` lists the devices and nodes that were left out.
+    `is_spare` means that this node had no ranks at the end, and `node_index` is its index
+    otherwise. `is_over_budget` means that the job has stopped unfinished for its spent budget.
     """
 
     exit_code: int
@@ -43,10 +43,13 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
 
 def with_other_launchers(outcome: Outcome, others: Sequence[Outcome], seconds: float) -> Outcome:
-    """Add the restarts of the other launchers that a command has run in these seconds."""
+    """Add the restarts and failures of a command's other launchers, as when a script calls torchrun
+    twice. `seconds` is the duration of the whole command.
+    """
     if not others:
         return outcome
-    # The last failure of a failed launch is shown as its cause.
+    # The last failure of a failed launch is shown as its cause. If the launch has failed for
+    # another reason, the other launchers' failures would mislead, and are left out.
     has_another_cause = outcome.exit_code and not outcome.failures
     earlier = [] if has_another_cause else [one for other in others for one in other.failures]
     return structs.replace(

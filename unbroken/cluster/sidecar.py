@@ -23,7 +23,7 @@ def start_sidecar(
     group do not reach it.
     """
     environment = whole_environment() | {"OMP_NUM_THREADS": "1"}
-    # It marks the processes that are killed with the workers.
+    # This variable marks the processes that are killed with the workers.
     environment.pop("UNBROKEN_LAUNCH_FILE", None)
     command = [sys.executable, "-m", module, *arguments]
     return subprocess.Popen(

@@ -1,5 +1,8 @@
 """Derive the launcher's flags from the Slurm job step that it runs in.
 
+In `srun unbroken run train.py`, the *step* is that call of srun, and its *tasks* are the copies of
+the command. Slurm's variables tell each task the nodes, its node's index and its GPUs.
+
 With `--nnodes`, or if they attach the same folder, the step's tasks form one job. Otherwise they
 start as independent jobs, until `launcher/task_vote.py` finds that they open the same run.
 
@@ -50,7 +53,8 @@ class Step:
         nodes, tasks: The name of each node, and its number of tasks.
         node: This node's index in `tasks`.
         local_task: This task's index on its node.
-        variable: Lists `gpus`, the GPUs that this task sees.
+        variable: The name of the variable, such as CUDA_VISIBLE_DEVICES, that lists `gpus`.
+        gpus: The GPUs that this task sees.
         node_gpus: The number of GPUs that the step has on this node.
         is_undecided: The tasks may be independent jobs.
         is_wrapped: The task is another program, such as a shell script, that has started this
@@ -113,7 +117,7 @@ def current_step(env: Mapping[str, str]) -> Step | None:
     try:
         if int(env["SLURM_STEP_ID"]) not in range(_FIRST_SPECIAL_STEP):
             return None
-        # Such as 8(x3),4.
+        # "8(x3),4" means three nodes with 8 tasks each, and then one node with 4.
         counts = re.findall(r"(\d+)(?:\(x(\d{1,6})\))?", env["SLURM_STEP_TASKS_PER_NODE"])
         names = _expand(env["SLURM_STEP_NODELIST"])
         restarts = env.get("SLURM_RESTART_COUNT", "0")
@@ -227,6 +231,7 @@ def fill_flags(
     if "nnodes" not in given or least == num_nodes:
         args.nnodes = str(sum(launchers))
     else:
+        # MIN:MAX counts Slurm's nodes, but to torchrun each launcher is a node.
         args.nnodes = f"{sum(sorted(launchers)[:least])}:{sum(launchers[:most])}"
     args.nproc_per_node = _workers(step, args.nproc_per_node if "nproc_per_node" in given else None)
     if sum(launchers) > 1:
@@ -294,7 +299,8 @@ def _address_of(node: str) -> str:
 class LocalTasks:
     """The tasks of a node that share one launcher.
 
-    They lend it their CPUs, and exit with its code.
+    The first task is the launcher, and calls `gather` and `finish`. The others call `wait`: they
+    lend the launcher their CPUs, and exit with its code.
     """
 
     def __init__(self, step: Step | None, argv: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""What torchrun would make of a command line that has none of its flags.
+"""Stand-ins for torchrun's parser and configuration, for a command line without its flags.
 
 Importing torch takes seconds, and the command of `--attach` would wait for that. Its launcher is
 one node with one worker, so it needs nothing of TorchElastic but these defaults. A test compares

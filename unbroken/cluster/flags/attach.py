@@ -1,5 +1,8 @@
-"""The command line of `unbroken run --attach`: decide what the program is, and merge flags with
-those of a launcher inside it.
+"""The command line of `unbroken run --attach`: decide what the program is, and merge flags.
+
+With `--nproc-per-node 8 train.py`, the program is a script whose ranks this launcher starts. With
+`-- bash job.sh` or `-- torchrun train.py`, it is a *command*, which runs as one process. Our flags
+then travel in the `Attachment`, and override those of a launcher inside the command.
 """
 
 from __future__ import annotations
@@ -53,9 +56,9 @@ def attach(
     Args:
         made: The parser of `args`.
         args: The parsed flags.
-        given: The names of those that the command line or a PET_* variable sets.
-        typed: Those of the command line. Only they override a launcher inside the command, which
-            reads the variables itself.
+        given: The names of the flags that the command line or a PET_* variable sets.
+        typed: The names of the flags on the command line. Only they override a launcher inside the
+            command, which reads the variables itself.
         argv: The command line that they were parsed from.
 
     Raises:
@@ -73,8 +76,9 @@ def attach(
     require_apart(attachment.copy_to, attachment.directory)
     program, copy = args.training_script, own_copy()
     _drop_interpreter(args)
-    # An operator sets the variables for both `python train.py` and `torchrun train.py`. A script
-    # without its interpreter stands for the second.
+    # A platform's operator sets the PET_* variables for both `python train.py` and `torchrun
+    # train.py`. The first is one rank already, so the variables are ignored for it. A script that
+    # is given without its interpreter stands for the second.
     if copy is not None and copy.is_rank and args.training_script != program:
         given = typed
     is_script = args.no_python or args.module or args.training_script.endswith(".py")
@@ -107,7 +111,8 @@ def tasks_to_compare(args: Namespace, given: Collection[str]) -> Step | None:
     )
     if step is None or "nnodes" not in given:
         return step
-    # As from --nnodes $SLURM_NNODES.
+    # On one node, `--nnodes $SLURM_NNODES` gives 1, which does not say that the tasks are separate
+    # jobs.
     return step if args.nnodes == "1" and len(step.tasks) == 1 else None
 
 
@@ -146,8 +151,8 @@ def flags_of(
 def combined(theirs: Mapping[str, str], ours: Mapping[str, str], slurm_nodes: int = 0) -> list[str]:
     """Return the flags of a launcher inside the command, overridden by those of `unbroken run`.
 
-    If ours place the nodes, they do so alone. Stacks pass a loopback address and a random port,
-    which the nodes could not agree on.
+    If our flags say how the nodes meet, all of that launcher's `MEETING` flags are dropped.
+    Frameworks pass a loopback address and a random port, which the nodes could not agree on.
     """
     is_for_one_node = theirs.get("nnodes", "=1").endswith(("=1", "=1:1"))
     if slurm_nodes and is_for_one_node:
@@ -222,8 +227,9 @@ def _find_program(args: Namespace) -> None:
 
 
 def _is_this_python(path: str) -> bool:
-    """Compare the folders too: the interpreters of all virtual environments are links to
-    one file.
+    """Return True if `path` is this interpreter, in this virtual environment.
+
+    The folders are compared too, because the interpreters of all environments link to one file.
     """
     folder, name = os.path.split(path)
     if not _PYTHON.fullmatch(name) or not os.path.exists(path):
@@ -234,7 +240,7 @@ def _is_this_python(path: str) -> bool:
 
 
 def _copy_to() -> str:
-    """Return that option, or "". The check of all options reports a bad value."""
+    """Return the option `copy_to`, or "". A later check of all options reports a bad value."""
     with contextlib.suppress(ValueError):
         return check_place(early_option("run", "copy_to"))
     return ""

@@ -62,10 +62,13 @@ class Command(Struct, frozen=True, kw_only=True):
     """A parsed command line.
 
     Attributes:
-        has_rendezvous: Without it, this launcher is its own leader.
+        has_rendezvous: Several launchers elect a leader. Otherwise this one leads itself.
+        leaves_on_signal: A signal ends only this node's part in the job.
+        replaces_signalled: A signal to some workers alone restarts them, and does not end the job.
+        program: The arguments of `python -m unbroken.worker`.
         attached_step: The Slurm step, if its tasks are one job provided that they attach the same
             folder.
-        rdzv_conf: As it was given. The `config` of an attached command lacks it.
+        rdzv_conf: `--rdzv-conf` as it was given. The `config` of an attached command lacks it.
         warnings: About the options that an attached job ignores.
     """
 
@@ -264,7 +267,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     Args:
         argv: The arguments of `unbroken run`.
         scratch: The folder for logs, unless --log-dir is given.
-        is_one_job: See `fill_flags`.
+        is_one_job: The tasks of the Slurm step are known to form one job.
 
     Raises:
         UsageError: A flag or a setting is invalid.
@@ -288,7 +291,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         attached_step = tasks_to_compare(args, given)
         attachment = None if args.attach is None else attach(made, args, given, typed, argv)
         is_command = attachment is not None and not attachment.is_rank
-        # Each task would start all of its node's ranks.
+        # With several tasks on a node, each task's command would start all of the node's ranks, so
+        # they cannot be one job.
         if is_command and attached_step is not None and max(attached_step.tasks) > 1:
             attached_step = None
         if is_one_job and attachment is not None and attached_step is not None:
@@ -351,7 +355,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         end_signals=newer_option(args, "signals_to_handle"),
         preload=modules(settings["preload"].value),
         learns_imports=settings["preload"].origin == "default",
-        # No node could tell its own fault from a peer's.
+        # Without a common leader, no node could tell its own device's fault from a peer's.
         devices=_devices(options) if has_leader else Devices(),
         grace_s=settings["grace_s"].value,
         survivors=survivors,
@@ -369,7 +373,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
 
 
 def as_node(command: Command, copy: Copy, ranked: Ranked) -> Command:
-    """Make an attached command one node of the job that its copies form.
+    """Make an attached command one node of a job, if a platform has started it once for each node
+    or rank. `copy` says which of those starts this is, and `ranked` where its ranks meet.
 
     The ranks keep their own port, and the launchers meet at one that follows from it.
     """
@@ -443,7 +448,7 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
         os.environ["UNBROKEN_STEER"] = "true"
     given: dict[str, str] = {}
     if is_command:
-        # A launcher brings its own fork server, and would only wait for this one.
+        # A launcher such as torchrun gets a fork server of its own, and would only wait for ours.
         is_forked = not (args.no_python or only_launches(args))
         is_hot = is_forked and _wanted_settings(args)["standby"].value == "hot"
         given = {"survivors": "restart", "standby": "hot" if is_hot else "plain"}
@@ -467,7 +472,8 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
 def _check_attached_options(
     args: Namespace, wanted: Mapping[str, Found], *, is_command: bool
 ) -> tuple[str, ...]:
-    """Apply `NEEDS_RUN` to an attached job that cannot be using `Run`, and return the warnings.
+    """Refuse or warn about the options that need `Run` (`NEEDS_RUN`), if the attached job cannot be
+    using it. Returns the warnings.
 
     In doubt, the workers refuse a policy when they open their run.
     """
@@ -538,7 +544,7 @@ def _restart_options(
         raise ValueError(
             f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}"
         )
-    # Workers are only forked if it is set.
+    # Workers are only forked if OMP_NUM_THREADS is set.
     if max_workers > 1 or (_has_hot_standbys(settings) and not is_command):
         import torch
 

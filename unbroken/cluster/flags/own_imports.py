@@ -1,4 +1,8 @@
-"""Tell from its source whether a script may call unbroken itself."""
+"""Tell from its source whether a script may import unbroken itself.
+
+Options such as `--policy` need a script that uses `Run`. If an attached script cannot be one, the
+launcher refuses them or warns before it starts any worker.
+"""
 
 from __future__ import annotations
 

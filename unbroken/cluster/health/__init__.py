@@ -4,7 +4,8 @@ Each launcher has a `supervisor`, which runs a `monitor` in a separate process. 
 0 also runs the `reviewer`, which compares the nodes and raises alerts. The `drainer` passes drain
 requests to the leader. Nothing in training waits for any of them (I17).
 
-In a drain:
+A *drain* moves a running job off a node without losing a step, as after `unbroken drain`, a
+preemption notice or a hardware fault:
 
 1. `Membership` names the spare that will take over. `cluster/launcher/spare.py` starts a hot
    standby there for each worker, while training continues.

@@ -1,4 +1,4 @@
-"""The monitor's process.
+"""The health monitor's process, which `HealthSupervisor` starts and feeds with JSON updates.
 
 It exits when the launcher closes its standard input, even if a driver or a file system hangs.
 """
@@ -47,8 +47,8 @@ def _work(updates: queue.SimpleQueue[Update | None]) -> None:
 def main() -> None:
     """Pass the launcher's updates to the monitoring thread."""
     guard_folders()
-    # job-wide signals are meant for the workers; unlike SIG_IGN, a handler is not inherited by
-    # tools.
+    # Signals to the whole job are meant for the workers, so ignore them. Unlike SIG_IGN, an empty
+    # handler is not inherited by the tools that the monitor starts.
     for number in stop_signals():
         signal.signal(number, lambda *_: None)
     updates: queue.SimpleQueue[Update | None] = queue.SimpleQueue()

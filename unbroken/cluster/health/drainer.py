@@ -1,5 +1,8 @@
-"""Every launcher's part in a migration: pass its node's drain request to the leader, and keep its
-entry in the roster.
+"""Pass a request to move the job off this node (a *drain*) to the leader.
+
+Requests are files in the shared folder (`health/drains.py`), from `unbroken drain`, the reviewer or
+a preemption notice. Every launcher polls for its own, and keeps a file there that says whether it
+has ranks or is a spare. Those files are the *roster*.
 
 Node 0 also journals each request and its outcome, and asks for a snapshot. This runs in a daemon
 thread that nothing waits for (I17).
@@ -35,9 +38,8 @@ from unbroken.health.verdicts import FILE_NAME, NodeVerdict
 
 POLL_S = 2.0
 POLLS_PER_S = 1000
-"""The limit for all launchers together. Each poll takes a few file operations.
-
-A preemption notice is still read every `POLL_S`.
+"""The most polls per second by all launchers together. Each takes a few file operations. A
+preemption notice is still read every `POLL_S`.
 """
 
 GLANCES = 4
@@ -84,7 +86,8 @@ class Drainer:
         self._renewed_s = self._polled_s = -math.inf
         self._glanced_s = -math.inf
         self._quiet: tuple[Placement, Path, object] | None = None
-        """The placement, the shared directory and the requests of a tick that left nothing open."""
+        """What the last tick has seen, or None if it left work to do. `_is_due` compares with it.
+        """
 
     def run(
         self, placement: Callable[[], Placement | None], closing: threading.Event, delay_s: float
@@ -101,7 +104,9 @@ class Drainer:
         self._withdraw()
 
     def _is_due(self, placement: Placement) -> bool:
-        """While nothing changes, read only the requests, and everything once per interval."""
+        """Return True if a full `tick` is needed: once per interval, and when the placement, the
+        preemption notice or the requests have changed.
+        """
         if self._quiet is None or self._quiet[0] != placement:
             return True
         _, base, requests = self._quiet
@@ -135,6 +140,7 @@ class Drainer:
         node = placement.node
         now_s = unix_time(self._clock)
         drain = stored = read_new_json(drains.drain_path(base, node), Drain) if base else None
+        # A request from a preemption notice ends with that notice, or with its launcher.
         if (
             drain is not None
             and drain.launcher
@@ -171,7 +177,7 @@ class Drainer:
             if placement.index != 0:
                 self._quiet = placement, base, drain
                 return
-            # First, because this node may be the one that leaves.
+            # Journal before the leader is told, because this node may be the one that leaves.
             requests = drains.read_drains(base)
             if self._journal(base, placement, now_s, requests):
                 self._quiet = placement, base, requests
@@ -217,7 +223,10 @@ class Drainer:
     def _journal(
         self, base: Path, placement: Placement, now_s: float, requests: dict[str, Drain]
     ) -> bool:
-        """Returns False while a drain is under way."""
+        """Journal each drain when it is requested, completed or undone. Only node 0 calls this.
+
+        Returns False while a drain is under way.
+        """
         done = read_json(base / JOURNALLED_FILE, dict[str, str]) or {}
         for node in sorted(requests.keys() | done.keys()):
             entry = read_json(drains.launcher_path(base, node), Launcher)

@@ -1,5 +1,5 @@
-"""Every node's part: sample the hardware and the ranks, probe the neighbours, record telemetry and
-publish a report.
+"""The health monitor of one node: it samples the hardware and the ranks, probes the links to its
+neighbours and records telemetry. It writes a report to the shared folder, for node 0's `Reviewer`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ SOURCE_TIMEOUT_S = 10.0
 KERNEL_LOG_S = 3600.0
 MAX_FINDINGS = 32
 NODES_REVIEWED_PER_S = 1000
-"""In a larger job, news waits for a few seconds after a review, which visits every node."""
+"""A review visits every node, so news waits a second after the last review per this many nodes."""
 
 _DEVICE_ERROR = re.compile(
     r"\b(ECC|NVLink|Xid)\b|unspecified launch failure|(CUDA|HIP) error: unknown error|busy or "
@@ -160,10 +160,11 @@ class NodeMonitor:
                 path.unlink()
 
     def _join(self, placement: Placement) -> None:
+        """Start afresh at a position in the job: at first, and whenever the placement changes."""
         self._placement, options, run = placement, self._options, _run_in_folder(placement)
         self._nodes = placement.verdicts_directory(options)
         self._directory = job_directory(*run[:2]) if run else self._nodes / ".jobs" / placement.job
-        # Otherwise each node reviews itself.
+        # Without a shared folder, the monitors cannot exchange reports, and each reviews itself.
         is_shared = placement.num_nodes > 1 and bool(run or options.dir)
         self._prober = (
             Prober(placement.master, placement.ranks[0])
@@ -206,6 +207,7 @@ class NodeMonitor:
             str_keys=True,
         )
         if status is not None and (rank := status.facts.get("copies_from")) is not None:
+            # The node whose snapshots this one has copied last. The link to it is probed too.
             self._source = rank // len(self._placement.ranks)
         self._report = replace(
             self._report, rank_times=rank_times, links=self._prober.links if self._prober else []
@@ -232,13 +234,14 @@ class NodeMonitor:
             self._recorder.record(self._report.time, sample, failed=worst(findings) == "failing")
 
     def _review_protection(self, status: StatusReply | None) -> None:
+        """On node 0, have the reviewer alert if the agent says that the run is not protected."""
         if status is not None and self._reviewer is not None and self._placement.index == 0:
             self._reviewer.review_protection(
                 Unprotected.parse(status.facts.get(unprotected.STATUS_KEY))
             )
 
     def _review_copy(self) -> None:
-        """Send an alert for each failure of the copy that is new, without waiting for a sample."""
+        """Alert on each new failure of the `copy_to` copy, without waiting for a sample."""
         options, placement = self._options, self._placement
         if not options.notify or placement.index != 0:
             return
@@ -266,6 +269,7 @@ class NodeMonitor:
             )
             self._report = replace(report, first_verdict=verdict)
         self._create(self._directory)
+        # Reports that are older than three samples, on the file server's clock, are stale.
         self._fresh_since_s = write_report(self._directory, self._report) - 3 * max(
             self._options.interval_s, SOURCE_TIMEOUT_S
         )
@@ -283,9 +287,9 @@ class NodeMonitor:
             directory.mkdir(parents=True, exist_ok=True)
 
     def _store_loss(self, failure: Failure) -> None:
-        """Let the first survivor of the old placement store a lost node's fault.
+        """Record in a lost node's verdict that it has failed. The first surviving node does that.
 
-        The reviewer misses it if it was on that node, or if the job has already shrunk.
+        The reviewer misses the loss if it ran on that node, or if the job has already shrunk.
         """
         is_first = self._placement.index == (1 if failure.index == 0 else 0)
         was_member = is_first and self._sampled_s > -math.inf

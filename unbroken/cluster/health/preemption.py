@@ -1,4 +1,4 @@
-"""Read a cloud's preemption notice.
+"""Read a cloud's preemption notice from `health_preemption_url`, which the `Drainer` polls.
 
 Only the address that the user gives is contacted: no default, no proxy and no redirect.
 """
@@ -38,10 +38,10 @@ GOOGLE_LEADS_S = {
 """Google's notices name no time. These are the shortest warnings that it gives."""
 
 GOOGLE_GPU_LEAD_S = 3600
-"""Its warning of maintenance on a machine with GPUs."""
+"""How long in advance Google warns of maintenance on a machine with GPUs."""
 
 REBALANCE_LEAD_S = 120
-"""AWS may send its recommendation together with the notice of two minutes."""
+"""AWS may send its rebalance recommendation as late as the two-minute notice itself."""
 
 
 class Notice(NamedTuple):
@@ -126,7 +126,7 @@ class NoticeReader:
         if answer.events is None:
             when = answer.rebalance_time
             return Notice(f"rebalance recommended at {when}", _unix_time(when), REBALANCE_LEAD_S)
-        # They may concern other machines of the set.
+        # Azure's events may concern other machines of the scale set.
         if events := [event for event in answer.events if event.event_type in AZURE_EVENTS]:
             name = self._request(
                 "GET", "/metadata/instance/compute/name?api-version=2021-02-01&format=text"

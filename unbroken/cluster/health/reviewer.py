@@ -1,5 +1,5 @@
-"""Node 0's part: turn all nodes' reports into verdicts, and act on a new risk by warning, notifying
-and requesting a snapshot.
+"""The part of node 0's health monitor that turns all nodes' reports into *verdicts*, such as
+healthy, suspect or failing. On a new risk it warns, notifies and requests a snapshot.
 
 It also requests the drain of a failing node if a spare waits. The user may opt in to more drains,
 and to cordons in the scheduler.
@@ -68,8 +68,10 @@ LOST = Finding(
 
 
 class Reviewer:
-    """Reviews a job whose monitors meet in `directory`, and keeps the nodes' verdicts under
-    `nodes`.
+    """Judges the nodes of one job. `NodeMonitor` calls `review` with their current reports.
+
+    `directory` is where the job's monitors exchange files, and `nodes` is the folder of the
+    verdicts.
     """
 
     def __init__(
@@ -88,7 +90,8 @@ class Reviewer:
         self._history = read_json(directory / HISTORY_FILE, AlertHistory) or AlertHistory()
         earlier = read_json(directory / SUMMARY_FILE, JobHealth) or JobHealth(0)
         self._verdicts = {verdict.node: verdict for verdict in earlier.nodes}
-        # Another node has stored the fault if this one was lost.
+        # If this node was lost earlier, another node has stored that fault, and the old summary is
+        # out of date.
         self._verdicts.pop(placement.node, None)
         self.baseline = Baseline()
         self.risks: dict[int, int] = {}
@@ -107,8 +110,10 @@ class Reviewer:
         return self._lost.keys()
 
     def lose(self, rank: int, read: Callable[[int], Sequence[NodeReport]]) -> str | None:
-        """Mark the node of a rank as lost until a newer report arrives than `read` gives for its
-        index. Returns its name, if known.
+        """Mark the node of a rank as lost until it reports again, and return its name if known.
+
+        `read` returns the stored reports for a node index. The node's last one does not count as
+        new.
         """
         for report in self._members.values():
             if rank in report.ranks:
@@ -347,9 +352,9 @@ class Reviewer:
             )
             self._report_action("hold", decision, text)
             return
-        # First, so that no error can lift the rate limit.
+        # Record the drain first, so that no later error can lift the rate limit.
         write_json(self._directory / DRAINED_FILE, drained_s | {decision.node: now_s})
-        # Before the move, which ends this reviewer if it is node 0's.
+        # Cordon before the drain, because a drain of node 0 ends this reviewer.
         scheduler = self._cordon(decision)
         if moves:
             drains.write(
@@ -396,5 +401,6 @@ class Reviewer:
         )
 
     def _deliver(self) -> None:
+        """Hand the pending journal entries to the agent, or keep them if it does not answer."""
         if self._undelivered and ask_agent(self._placement.run, self._undelivered) is not None:
             self._undelivered.clear()

@@ -1,4 +1,5 @@
-"""Run the health monitor beside a launcher, and keep it informed.
+"""Run the health monitor's process beside a launcher, and send it the node's position in the job
+and the job's failures.
 
 The launcher's main thread only starts and closes this.
 """
@@ -35,7 +36,7 @@ class HealthSupervisor:
         options: The monitor's settings.
         placement: Returns this node's position in the job, or None while it has none.
         failures: Returns the job's failures, oldest first.
-        publish: See `Drainer`.
+        publish: Passes the node's drain request and risk on to the leader.
     """
 
     def __init__(

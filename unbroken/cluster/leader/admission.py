@@ -1,4 +1,8 @@
-"""Decide whether a launcher that has just arrived belongs to this job."""
+"""Decide whether a launcher that has just arrived belongs to this job.
+
+The leader rejects one that has, for example, another script or `--nnodes`, or whose `--node-rank`
+is taken. If the settings differ before the first round, it ends the whole job.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,10 @@ def screen_newcomers(roster: Roster) -> list[Node]:
 
 
 def _is_surplus(roster: Roster, node: Node) -> bool:
+    """Return True if each index that a newcomer could take has a holder that is known to live.
+
+    The holder must have been heard after the newcomer arrived, which may be its replacement.
+    """
     indexes = range(roster.rules.max_nodes) if node.state.index is None else [node.state.index]
     holders = map(roster.members.get, indexes)
     return all(

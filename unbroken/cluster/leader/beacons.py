@@ -1,7 +1,9 @@
 """Tell a launcher that is cut off from one that is dead, with the storage as a second channel.
 
-A launcher that misses another keeps changing a register beside the lease, its *beacon*, and reads
-the beacons of those that it misses. A job without silent nodes reads and writes none.
+A launcher *misses* another when it has not heard from it for a while. It then keeps rewriting a
+small value beside the leader's lease, its *beacon*, and reads the beacons of those that it misses.
+If only the network is down, both sides see the other's beacon change. A job without silent nodes
+reads and writes none.
 """
 
 from __future__ import annotations

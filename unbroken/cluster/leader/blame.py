@@ -1,6 +1,7 @@
-"""Find a round's root cause among the reports of all nodes, and the place that it points to.
+"""Find a round's root cause among the reports of all nodes, and the device or node behind it.
 
-These functions are pure.
+When one rank dies, its peers fail too, with errors of their collectives. The leader calls
+`root_cause` to choose the failure that the restart policy judges. These functions are pure.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ def root_cause(
 
 
 def _without_report(job: JobState, lost: Sequence[int], *, is_alone: bool) -> Failure:
+    """Describe a failure that no worker has reported, such as the loss of a node."""
     ranks = job.ranks_of(min(lost, default=len(job.members) - 1))
     killed = Failure(
         at_s=0,
@@ -68,7 +70,9 @@ def _without_report(job: JobState, lost: Sequence[int], *, is_alone: bool) -> Fa
 def _located(
     cause: Failure, causes: Sequence[Failure], job: JobState, members: Sequence[NodeState]
 ) -> Failure:
-    """Add the smallest part that has all ranks with this error (I20)."""
+    """Set the failure's `place` to the smallest part, a device or a node, that has all ranks with
+    this error. Leave it unset if the evidence singles out none (I20).
+    """
     index = job.index_of_rank(cause.rank)
     num_alike = sum(other.is_like(cause) for other in causes)
     # Two parts may break at once, but not most of them. A bad link is reported by both of its ends.

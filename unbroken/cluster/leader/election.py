@@ -27,7 +27,7 @@ class Election:
     Args:
         own_id: This launcher's id.
         entry: The rendezvous endpoint. Without a lease, the launcher that listens there leads.
-        candidate: Opens a meeting point on this launcher, and describes it.
+        candidate: Opens a store on this launcher, and describes the launcher as a leader.
         timeouts: The job's timeouts.
     """
 
@@ -50,7 +50,7 @@ class Election:
     def is_confirmed(self, now_s: float) -> bool:
         """Return True if the register named this launcher recently.
 
-        A leader that was frozen must start no workers before that.
+        A leader that was frozen may have a successor, and must start no workers until then.
         """
         return now_s - self._confirmed_s < self._timeouts.lease_s
 
@@ -72,7 +72,8 @@ class Election:
         if holder is not None and holder.id != self._own_id:
             self.leader = holder
             return
-        # Even if the write fails: a full disk must not prevent a restart from memory.
+        # The lease counts as confirmed even if the write raises, because a full disk must not
+        # prevent a restart from memory.
         self._confirmed_s = now_s
         if not has_nodes and holder is not None:
             return

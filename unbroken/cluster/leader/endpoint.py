@@ -1,4 +1,4 @@
-"""Read the rendezvous flags of a job with several nodes."""
+"""Turn torchrun's rendezvous flags, such as `--nnodes` and `--rdzv-conf`, into an `Endpoint`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ DEFAULT_PORT = 29400
 """These four are torchrun's defaults for the c10d backend."""
 
 LEASES = ".leaders"
-"""Hidden, so that a folder without a run still counts as empty."""
+"""The folder of the leases. It is hidden, so that a folder without a run still counts as empty."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +99,7 @@ def endpoint_of(
         name: The name that the user gave this node.
         outage_s: The setting `outage_timeout_s`. A `join_timeout` that the user has given takes
             precedence.
-        trains_on: See `Rules`.
+        trains_on: The recovery policy lets the survivors train while ranks are lost.
 
     Raises:
         ValueError: A flag is invalid.
@@ -125,14 +125,17 @@ def endpoint_of(
     index = conf.get_as_int("rank") if is_static else None
     if index is not None and (index < 0 or (index >= most and not has_spares)):
         raise ValueError(f"--node-rank {index}: must be from 0 to {most - 1} with --nnodes {most}")
-    # torchrun's default, which all nodes have unless --node-rank is given.
+    # Node rank 0 is torchrun's default, which all nodes have unless --node-rank is given. In a job
+    # with spares, it therefore asks for no particular index.
     if has_spares and index == 0:
         index = None
-    # One that exits with 0 counts as completed, and is not replaced.
+    # A pod that exits with 0 counts as completed, and is not replaced. So by default a signalled
+    # pod leaves the job, and exits with 128 + n.
     is_pod = bool(environment("KUBERNETES_SERVICE_HOST"))
     # Older PyTorchJob operators give the master this name, and the other pods its address.
     if is_pod and index == 0 and host == "localhost":
         host = next((one for one in own_addresses(hostname()) if not is_loopback(one)), host)
+    # The leader admits only launchers that agree on these values (`admission.py`).
     same = {
         "unbroken version": unbroken.__version__,
         "unbroken build": build_id(),

@@ -25,7 +25,7 @@ NODE_TEST_S = 60.0
 """A launcher ends its part in a node test after this long."""
 
 SCRIPT_ARGUMENT = "script argument"
-"""Begins the keys of `NodeState.config` whose values are digests."""
+"""The prefix of the keys in `NodeState.config` that hold the digest of a script's argument."""
 
 
 class Leader(Struct, frozen=True, kw_only=True):
@@ -58,12 +58,12 @@ class TestResult(Struct, frozen=True):
 
 
 class Idleness(Struct, frozen=True, kw_only=True):
-    """A node's workers are outside their training loop, and none of them computes or transfers
-    data.
+    """A launcher's report that its workers are outside their training loop, and that none of them
+    computes or transfers data. The leader times this in `standstills.py`.
 
     Attributes:
-        stage: The earliest that one of them is in.
-        late: Where they are. It names no rank if all of them wait for others.
+        stage: The earliest stage that one of the workers is in.
+        late: Where the workers are. It names no rank if all of them wait for others.
         least_s: The user's `hang_timeout`, or 0.
         has_limit: If False, the leader only measures how long this lasts.
     """
@@ -136,8 +136,8 @@ class Silence(Struct, frozen=True, kw_only=True):
 class Member(Struct, frozen=True, array_like=True):
     """A node that has ranks.
 
-    `role_rank` is its first, and `role_size` the number of all, counting only the nodes with its
-    role.
+    `id` is that of its launcher. `role_rank` is its first rank and `role_size` the number of all
+    ranks, both counted only over the nodes with the same torchrun `--role`.
     """
 
     id: str
@@ -154,10 +154,10 @@ class StandbyGroup(Struct, frozen=True, kw_only=True):
 
     Attributes:
         num_nodes: The size of that round.
-        changed: The indexes that another launcher has in it.
+        changed: The members of that round whose index is new to them, by index.
         spare: One of those launchers that has no ranks now, if there is one.
         is_planned: The leader is going to switch to that round. Otherwise it may follow a failure.
-        peer: See `JobState`.
+        peer: The address of a node on another host than `store`, if there is one.
     """
 
     number: int
@@ -206,14 +206,14 @@ class StandbyPart(Struct, frozen=True, kw_only=True):
 
 
 class NodeState(Struct, frozen=True, kw_only=True):
-    """What one launcher publishes.
+    """What one launcher tells the leader about its node and its workers.
 
     Attributes:
         host: The node's name.
         role: Its `--role`.
         workers, min_workers: The most and the fewest workers that it may have.
         devices: All of its devices, before any of the job's `moves`.
-        has_fixed_order: See `Devices.has_fixed_order`.
+        has_fixed_order: Its runtime accepts only an ascending list of devices.
         has_fixed_ranks: The platform has given it its ranks, so it cannot exchange them.
         index: The node index that it has or asks for; None accepts any.
         config: Settings that must be equal on all nodes, by the name that an error gives them.
@@ -240,16 +240,16 @@ class NodeState(Struct, frozen=True, kw_only=True):
         notice_s: The time that was left until its preemption when it last looked, if one is due.
         run: The location of the run that its workers opened.
         holds_run: Its agent is the coordinator, and must exit before another node gets rank 0.
-        tested: Its last result. `can_test` is False for a launcher that takes part in no tests.
-        paces, start_s: Those of its workers, if the job has spares, and how long they took to reach
-            their first step.
-        transport: That of its workers, once they have made a step.
+        tested: Its result in the last node test. A launcher takes part only if it `can_test`.
+        paces: The speed of each of its workers, if the job has spares.
+        start_s: How long its workers took to reach their first step.
+        transport: How long its workers' connections outlast a network fault. Known after a step.
         has_looped: Its workers have entered their training loop in `round`.
-        fits: What its rank 0 has reported.
+        fits: The world sizes that keep the global batch, as its rank 0 has reported them.
         standbys: Its part in each of the job's `standby_groups`, by number. It `wants_standbys` if
             it has room for one more.
-        budget: Whether it has one, and whether that is spent and the job must stop.
-        beat: Changes for as long as the launcher lives.
+        budget: Whether it has a `--budget`, and whether that is spent and the job must stop.
+        beat: The heartbeat: a number that changes for as long as the launcher lives.
     """
 
     id: str
@@ -370,7 +370,7 @@ class NodeTest(Struct, frozen=True, kw_only=True):
 def pair_of(index: int, num_nodes: int) -> range:
     """Return the indexes that are tested together with this one.
 
-    An odd node joins the last pair.
+    An odd node joins the last pair: five nodes form (0, 1) and (2, 3, 4).
     """
     last_start = max(0, num_nodes // 2 - 1) * 2
     start = min(index - index % 2, last_start)
@@ -400,8 +400,9 @@ class JobState(Struct, frozen=True, kw_only=True):
         moves: Where ranks were moved, and which parts are left out, oldest first.
         step_downs: The parts of unbroken that the workers leave out, oldest first.
         test: The test that the next round waits for.
-        waiting: What else it waits for. After an outage, this stays set during the round that tries
-            again.
+        waiting: What else the next round waits for. After an outage, this stays set during the
+            round that tries again.
+        standstill: Set while all ranks have been idle outside their training loop for a while.
         silence: The members that the running workers wait for.
         start_s: The longest that workers have taken to reach their first step.
         restart_s: What it would cost to go on without the silent nodes, or else without any one.
@@ -410,8 +411,9 @@ class JobState(Struct, frozen=True, kw_only=True):
             until they have reached it once.
         absent: The nodes that the next round waits for. After the first round, `absence` is that
             wait as the job's views show it.
-        missing: The names of the first members that are silent or have exited, by index.
-        reporter: The launcher that posts the board. It has rank 0, unless that node is missing.
+        missing: The names of the members that are silent or have exited, by index (up to 64).
+        reporter: The launcher that writes the job's waits and excluded parts to the run folder (the
+            board). It has rank 0, unless that node is missing.
         lacks_lease: The next round waits because the leader cannot read its lease. A launcher that
             can read it should take over.
         rejected: The launchers that must exit, with the reason.
@@ -422,7 +424,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         keeps_groups: The job has had groups that wait for a failure, so its spares keep no single
             standbys.
         promotes: The number of the group that has become the workers of `round`, or 0.
-        held_workers: Those that all launchers could run, spares included, if there is a budget.
+        held_workers: The workers that all launchers could run, spares included. Only with a budget.
         is_over_budget: All launchers must stop, as after a signal.
         has_signalled_members: A launcher with ranks has got a stop signal.
         was_asked_to_end: The job has ended after a signal to one of its launchers.
@@ -476,7 +478,7 @@ class JobState(Struct, frozen=True, kw_only=True):
 
     @property
     def is_abridged(self) -> bool:
-        """True if the other members have no names."""
+        """True in a large job for a follower that knows only its own entry in `members`."""
         return any(not member.id for member in self.members[:2])
 
     @property

@@ -1,4 +1,4 @@
-"""Find the place of the leader's lease. Without one, no launcher can succeed a lost leader."""
+"""Find where the leader's lease is stored. Without a lease, no launcher can succeed the leader."""
 
 from __future__ import annotations
 

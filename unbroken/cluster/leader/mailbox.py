@@ -31,7 +31,7 @@ MAX_LISTED_NODES = 256
 """Up to this size, every launcher gets the list of members."""
 
 NUM_DEPUTIES = 32
-"""They are spread evenly over the indexes, and so over the racks."""
+"""The deputies are spread evenly over the node indexes, and so over the racks."""
 
 ERRORS = (OSError, RuntimeError, ValueError, msgspec.MsgspecError)
 
@@ -71,6 +71,9 @@ class _Mailbox:
 
 
 def _seating(job: JobState) -> dict[str, bytes]:
+    """Return the keys that replace a large job's list of members: the nodes' sizes, each member's
+    own entry (its *seat*), and the whole list for the deputies.
+    """
     name = _round_of(job)
     runs = [
         (workers, len(list(alike)))
@@ -86,7 +89,7 @@ def _seating(job: JobState) -> dict[str, bytes]:
 
 
 class LeaderMailbox(_Mailbox):
-    """The end of the launcher that hosts the store."""
+    """The leader's end: it writes the job's state to its own store, and reads the followers'."""
 
     def __init__(self, store: Any, signer: Signer) -> None:
         super().__init__(store, signer, signer.launcher)
@@ -183,7 +186,7 @@ class LeaderMailbox(_Mailbox):
 
 
 class FollowerMailbox(_Mailbox):
-    """The end of the launcher with the id `launcher`, at another launcher's store."""
+    """A follower's end: it reads the job's state, and writes that of the launcher `launcher`."""
 
     def __init__(self, store: Any, signer: Signer, launcher: str) -> None:
         super().__init__(store, signer, "")
@@ -264,6 +267,7 @@ class FollowerMailbox(_Mailbox):
                 if of_round == _round_of(job)
                 else None
             )
+            # Of 3,200 nodes, the deputies are those with the indexes 1, 101, 201 and so on.
             if (
                 own is not None
                 and own[0] % math.ceil(sum(count for _, count in runs) / NUM_DEPUTIES) == 1
@@ -277,7 +281,7 @@ class FollowerMailbox(_Mailbox):
     ) -> tuple[Member, ...]:
         """Return members without names, except for this launcher's.
 
-        `runs` has pairs of a size and a number of nodes.
+        `runs` is a run-length encoding: [(8, 300), (4, 1)] is 300 nodes of 8 workers and one of 4.
         """
         members: list[Member] = []
         for workers, count in runs:

@@ -1,6 +1,7 @@
-"""How a launcher learns the job's state.
+"""A launcher's connection to its leader: it publishes its own state, and gets the job's state.
 
-This module has the job of one; `rendezvous.py` has that of several nodes.
+This `Meeting` is unrelated to the ranks' meeting after a step. `JobOfOne` serves a single node, and
+`Rendezvous` in `rendezvous.py` serves several.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ if TYPE_CHECKING:
 _MEMBERS = "unbroken/members"
 
 _NO_STORE = SimpleNamespace(port=-1)
-"""The leader waits for a port, and a real store would need the import of torch."""
+"""Stands in for the workers' store under an attached command, which has no ranks. The leader starts
+no round without a port, and a real store would need the import of torch.
+"""
 
 
 class Meeting(ABC):
@@ -112,7 +115,7 @@ class JobOfOne(Meeting):
 
 
 class ElasticRendezvous(JobOfOne):
-    """The backends other than c10d and static.
+    """The meeting for torchrun's rendezvous backends other than c10d and static, such as etcd.
 
     Each node decides its own restarts, and gets its ranks from TorchElastic's rendezvous.
 

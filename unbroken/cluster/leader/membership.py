@@ -1,5 +1,11 @@
 """The leader's decisions: when the workers start, restart and stop. Start at `Membership.update`.
 
+A job is "gathering" until enough nodes are ready, and then "running". When a worker dies, the job
+is "stopping" until all workers are gone. The restart policy then sends it back to "gathering", or
+it has "ended". `JobState.phase` has the other phases.
+
+Throughout this package, the argument `waiting` lists the live launchers that have no node index.
+
 No decision does I/O or reads a clock. If the job shrinks, the last node fills the gap, so that only
 its ranks change. If all surviving workers can stay, a round starts only the ranks that were lost.
 """
@@ -51,10 +57,11 @@ If more are lost at once, all workers restart.
 
 
 class Membership:
-    """Folds the launchers' states into the job's.
+    """Turns the launchers' states into the job's state. The leader calls `update` periodically.
 
-    A successor continues from `previous`, the last state that it received. `silent_s` is the time
-    since then if the previous leader has fallen silent, and None if it has exited or resigned.
+    A new leader continues from `previous`, the last state that it received as a follower.
+    `silent_s` is the time since then if the previous leader has fallen silent, and None if it has
+    exited or resigned.
     """
 
     def __init__(
@@ -76,7 +83,7 @@ class Membership:
         self._since_s = self._started_s = self._paused_until_s = now_s
         self._stopped_s: float | None = None
         self._waited_s = 0.0  # for silent nodes, beyond `node_timeout_s`
-        self._is_planned = False
+        self._is_planned = False  # the workers stop for a resize, and not for a failure
         if previous is not None and previous.members:
             self._take_over(previous, silent_s)
 
@@ -87,12 +94,12 @@ class Membership:
 
     @property
     def others_have_left(self) -> bool:
-        """See `Roster.others_have_left`."""
+        """True when no other launcher still needs to read the job's state."""
         return self._roster.others_have_left
 
     @property
     def missed(self) -> list[str]:
-        """See `Roster.missed`."""
+        """The ids of the silent launchers whose beacons the leader should read."""
         return self._roster.missed
 
     def update(
@@ -109,7 +116,7 @@ class Membership:
 
         Args:
             may_start: This launcher holds the lease.
-            cut_off: See `Roster`.
+            cut_off: The ids of the silent launchers that still write to the storage.
         """
         roster = self._roster
         roster.hear(now_s, states, closed)
@@ -165,6 +172,11 @@ class Membership:
             roster.job = described
 
     def _take_over(self, previous: JobState, silent_s: float | None) -> None:
+        """Continue a former leader's job. Its members count as running until they report.
+
+        The workers keep running if that leader was only silent or had no ranks. Otherwise its ranks
+        are replaced if the survivors can stay, and all workers stop if they cannot.
+        """
         roster = self._roster
         for index, member in enumerate(previous.members):
             state = NodeState(
@@ -197,6 +209,7 @@ class Membership:
     # While the workers run
 
     def _supervise(self, waiting: list[Node], *, may_start: bool) -> None:
+        """Watch a running job, and change its phase when workers end, fail or should be resized."""
         roster = self._roster
         members = list(roster.members.values())
         busy = [node for node in members if roster.status(node) != "finished"]
@@ -245,6 +258,7 @@ class Membership:
         return has_failed or self._roster.status(node) == "waiting"
 
     def _has_losses(self, members: list[Node], waiting: list[Node]) -> bool:
+        """Return True if a member, or some ranks of a member that still runs, are lost."""
         roster = self._roster
         running = [node.state for node in members if roster.status(node) == "running"]
         if any(state.failure for state in running) and any(map(roster.is_suspect, members)):
@@ -305,7 +319,7 @@ class Membership:
             verdict.decision != "restart"
             or verdict.move
             or verdict.undone
-            or failure.suspect is not None  # all ranks step down together
+            or failure.suspect is not None  # unbroken may have failed: all ranks step down
             or must_pause
             or must_restart_all
         ):
@@ -357,13 +371,14 @@ class Membership:
         if self._stopped_s is None:
             self._stopped_s = roster.now_s
         asked, own = roster.asked_to_end(), roster.own.state.failure
-        # The launcher has said why it stopped its workers.
+        # A single node whose workers have no exit codes has stopped them itself, and has said why.
         is_explained = roster.is_alone and not (own and own.codes)
         if not asked and (self._is_planned or is_explained):
             roster.job = replace(roster.job, failure=None, waiting=None)
         elif not self._conclude(self._root_cause(lost), waiting, roster.now_s - self._stopped_s):
             return
-        # Survivors may have waited for a node already.
+        # The timeout for gathering includes the time already spent waiting for a lost or silent
+        # node, and excludes a pause that the restart policy has ordered.
         self._since_s = self._since_s if roster.job.absent else roster.now_s - self._waited_s
         self._since_s = max(self._since_s, self._paused_until_s)
         self._testing.forget()
@@ -426,6 +441,7 @@ class Membership:
         )
 
     def _judge(self, failure: Failure, waiting: list[Node]) -> Verdict:
+        """Ask the restart policy what should follow a failure. This changes no state."""
         roster = self._roster
         room = nearest_first(room_of(roster, failure.index, waiting), failure.place)
         history = remembered(self._history, failure)
@@ -465,7 +481,7 @@ class Membership:
         )
         job = self._roster.job
         if (step_downs := in_force_after(failure, job.step_downs)) != job.step_downs:
-            # The hot standbys have run their set-up with other parts.
+            # The hot standbys have run their set-up with other parts of unbroken turned on.
             self._roster.job = replace(job, step_downs=step_downs, standby_groups=())
 
     # Before a round
@@ -515,7 +531,8 @@ class Membership:
 
     def _is_ready(self, nodes: list[Node]) -> bool:
         roster = self._roster
-        # The former coordinator first writes what only it holds.
+        # If rank 0 moves to another node, the former coordinator must first write what only it
+        # holds, and exit.
         holders = [
             node
             for node in roster.nodes.values()
@@ -529,7 +546,7 @@ class Membership:
     def _patience_s(self, *, may_start: bool) -> float:
         """Return how long to wait for nodes.
 
-        One that is silent may be behind a network outage, unlike one that has exited.
+        A silent node gets longer than one that has exited, because it may be behind an outage.
         """
         roster = self._roster
         members = (roster.nodes[member.id] for member in roster.job.members)

@@ -1,5 +1,5 @@
-"""Decide when the nodes are tested: after a failure whose place is unknown, and before a spare
-joins. `node_tests` has the pairing.
+"""Decide when the leader has the nodes tested: after a failure that points to no device or node,
+and before a spare joins. `node_tests.py` pairs the nodes and judges the results.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from unbroken.core.restarts.restart_policy import Options
 
 
 class NodeTesting:
-    """Runs one series of tests at a time, through the job's state."""
+    """Runs one series of node tests at a time for `Membership`, by setting `JobState.test`."""
 
     def __init__(self, roster: Roster, options: Options) -> None:
         self._roster = roster
@@ -36,7 +36,7 @@ class NodeTesting:
     ) -> Failure | None:
         """Test the nodes if the place of a failure is unknown.
 
-        Returns it with the result, or None while the tests run.
+        Returns the failure, with the faulty part if one was found, or None while the tests run.
         """
         if self._tests is None and self._is_worth_testing(failure, history):
             self._tests = self._new_tests()
@@ -94,7 +94,7 @@ class NodeTesting:
         return len(streaks([*history, failure])[-1]).bit_count() == 1
 
     def _new_tests(self, newcomers: Sequence[str] = ()) -> NodeTests:
-        """Their workers meet at the store of the next round, under keys of their own."""
+        """Begin a series. Its workers meet at the next round's store, under keys of their own."""
         host = next(
             node.state for _, node in sorted(self._roster.members.items()) if node.state.store_port
         )

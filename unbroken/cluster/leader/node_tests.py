@@ -23,16 +23,16 @@ from unbroken.core.restarts.failures import Failure, HardwarePart
 
 MAX_TESTS = 4
 MAX_DOUBTED = 32
-"""If more nodes fail, they have a cause in common."""
+"""The most nodes that are tested again. If more fail, they have a cause in common."""
 
 MARGIN_S = 30.0
-"""A launcher may first have to finish its imports."""
+"""Added to a test's deadline, because a launcher may first have to finish its imports."""
 
 
 def has_unknown_place(failure: Failure, *, is_alone: bool) -> bool:
-    """Return True if a part may have caused a failure that does not say which.
+    """Return True if a device or node may have caused a failure, but the report does not say which.
 
-    Either end of a link may report its fault.
+    A network error never says, because either end of a link may report its fault.
     """
     if failure.is_node_lost or failure.asked_to_end:
         return False
@@ -120,7 +120,8 @@ class NodeTests:
     def _next_test(self, job: JobState, idle: Mapping[str, NodeState]) -> NodeTest | None:
         self._count += 1
         name = f"{self._name}/{self._count}"
-        if self._count == 1 and not self._doubted:  # a list of all pairs would grow with the job
+        # Each launcher derives its first pair itself: a list of all pairs would grow with the job.
+        if self._count == 1 and not self._doubted:
             pairs = dict.fromkeys(
                 pair_of(index, len(job.members)) for index in range(len(job.members))
             )
@@ -138,7 +139,7 @@ class NodeTests:
         return NodeTest(name=name, store=self._store, groups=groups)
 
     def _new_pairs(self, idle: Mapping[str, NodeState]) -> list[list[str]]:
-        """Give each doubted node a partner that it has not had, if possible one that has passed."""
+        """Give each node that has only failed a new partner, if possible one that has passed."""
         partners = sorted(idle, key=lambda name: (name not in self._passed, name in self._doubted))[
             : 3 * MAX_DOUBTED
         ]

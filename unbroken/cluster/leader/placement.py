@@ -1,6 +1,7 @@
-"""Where ranks run once the leader's moves are applied, and where else they could.
+"""Compute where ranks run once the leader's moves are applied, and where else they could run.
 
-These functions are pure.
+A *place* is a node or one of its devices. After a failure, `room_for` lists the places to which the
+restart policy may move a rank, and `moved` records its choice. These functions are pure.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from unbroken.core.restarts.failures import HardwarePart, Move
 from unbroken.core.restarts.isolation import Room, excluded
 
 MAX_CHOICES = 16
-"""An experiment tries only a few places."""
+"""Bounds the lists of alternative nodes, because the restart policy tries only a few places."""
 
 
 def place_of(state: NodeState, device: str = "") -> HardwarePart:
@@ -108,7 +109,7 @@ def moved(job: JobState, move: Move | None, undone: Collection[Move] = ()) -> Jo
     moves = [old for old in job.moves if old not in undone]
     if move is None:
         return replace(job, moves=tuple(moves))
-    # A suspect that has ranks again is an ordinary member.
+    # A node that was set aside and gets ranks again is an ordinary member.
     if move.to is not None and not move.to.device:
         moves = [old for old in moves if old.part != move.to or old.kind == "exchange"]
     return _exchange_nodes(replace(job, moves=(*moves, move)), move)
@@ -120,8 +121,8 @@ def devices_of(state: NodeState, moves: Sequence[Move]) -> tuple[str, ...]:
 
 
 def _exchange_nodes(job: JobState, move: Move) -> JobState:
-    """Nodes keep their index from round to round, so it is enough to exchange them among the last
-    round's members.
+    """Apply or undo an exchange of two nodes. Nodes keep their index from round to round, so it is
+    enough to swap them among the last round's members.
     """
     if move.kind != "exchange" or move.part.device or move.to is None:
         return job

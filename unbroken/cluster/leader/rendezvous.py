@@ -1,6 +1,7 @@
-"""One launcher's connection to its job.
+"""One launcher's connection to a job of several nodes.
 
-It leads or follows as the election decides, starting at the rendezvous endpoint.
+At first, the launcher at the rendezvous endpoint leads and the others follow. If the leader is
+lost, the `Election` names another, and each launcher takes its new role (`roles.py`).
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Rendezvous(Meeting):
         self._lacks_secret = False
         self._store: Any = None
         self._signpost: LeaderMailbox | None = None
-        """While another launcher leads, it names that one in this launcher's store."""
+        """While another launcher leads, this names it to those who connect to our store."""
         self._news = threading.Event()
         self._elector = StoreThread(self._keep_electing, name="election")
         self._secret_news = threading.Event()
@@ -144,7 +145,8 @@ class Rendezvous(Meeting):
         self.publish(status="left")
         self._news.set()
         self._secret_news.set()
-        # A silent leader would not hear it, and the agents need the rest of the grace period.
+        # A follower does not wait to tell a silent leader that it leaves. The leader would not hear
+        # it, and the agents need the rest of the grace period.
         role = self._role
         heard_s = role.heard_s if role.job is not None or self._last is None else self._last_s
         is_silent = self.clock.monotonic() - heard_s > self._timeouts.suspect_s
@@ -157,6 +159,7 @@ class Rendezvous(Meeting):
         self.signer.remove_files(is_job_over=is_over)
 
     def _candidate(self) -> Leader:
+        """Open this launcher's store if necessary, and describe this launcher as a leader."""
         if not self.node.address:
             self.publish(
                 address=self.endpoint.host if own_addresses(self.endpoint.host) else hostname()
@@ -218,7 +221,9 @@ class Rendezvous(Meeting):
                 self._lease.clear()
 
     def _keep_signing(self) -> None:
-        """Apart from the election, because a forged value can name a secret that never appears."""
+        """Keep the secrets up to date, in a thread apart from the election's, because a forged
+        value can name a secret that never appears.
+        """
         while self.node.status != "left" and not _has_ended(self._role.job):
             self._secret_news.clear()
             self._share_secret()
@@ -249,19 +254,23 @@ class Rendezvous(Meeting):
                 logger.warning(f"nodes cannot join until {folder} works: {describe(error)}")
 
     def _look_for(self, missed: list[str]) -> None:
-        """Without the storage, a silent launcher shows no sign of life."""
+        """Update the beacons for these silent launchers. If the storage fails, none seems alive."""
         if self._lease is not None:
             with contextlib.suppress(UnbrokenError, ImportError, *ERRORS):
                 self._beacons.look(self.clock.monotonic(), self._lease, missed)
 
     def _missed(self, role: Role, now_s: float) -> list[str]:
-        """A successor misses its predecessor until it has made its first decision."""
+        """Return the ids of the silent launchers whose beacons this launcher should read.
+
+        A new leader looks for its predecessor until it has made its first decision.
+        """
         if isinstance(role, LeaderRole) and role.job is not None:
             return role.missed
         last = None if role.is_closed else self._last
         return missed_leader(last, self.node.id, now_s - self._last_s, self.endpoint.rules)
 
     def _elect(self, role: Role, now_s: float) -> None:
+        """Renew or watch the lease once. Take a new role for a new leader or a dead connection."""
         election, is_over = self._election, not role.thread.is_alive()
         election.leader = known = role.leader
         if role.job is not None:

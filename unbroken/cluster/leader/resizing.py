@@ -18,7 +18,7 @@ from unbroken.cluster.leader.standby_groups import next_round, stages_of
 from unbroken.core.limits import GRACE_S
 
 SWITCH_S = 5.0
-"""For the news of a preemption to reach the leader, and its order to reach the workers."""
+"""The time for a preemption notice to reach the leader, and its order to reach the workers."""
 
 
 class Resizing:
@@ -44,7 +44,8 @@ class Resizing:
         """Return why the workers should commit and restart now, or ""."""
         roster = self._roster
         states = [node.state for node in roster.members.values()]
-        # It may have no ranks, as after a drain.
+        # Unless the workers can stay, the leader's leaving restarts them too, even if it has no
+        # ranks, as after a drain.
         leader = [] if roster.own.state.stays else [roster.own.state]
         if leaving := next((state for state in (*states, *leader) if state.is_leaving), None):
             return f"{leaving} leaves the job"
@@ -62,7 +63,7 @@ class Resizing:
         else:
             self._cancel()
             return self._replace_slow_part(states, waiting)
-        # The workers could not commit, and the next round's nodes are not known.
+        # With a suspect member, the workers could not commit, and the next nodes are not known.
         if any(map(roster.is_suspect, roster.members.values())):
             return ""
         self._planned_s = min(self._planned_s, roster.now_s)
@@ -80,7 +81,10 @@ class Resizing:
         self._planned_s = math.inf
 
     def _note_notices(self, states: list[NodeState]) -> None:
-        """The nodes' clocks differ, and a state may be old, so the earliest result counts."""
+        """Convert each node's time until its preemption into a deadline on the leader's clock.
+
+        The nodes' clocks differ, and a state may be old, so the earliest result counts.
+        """
         known, now_s = self._preempted_s, self._roster.now_s
         self._preempted_s = {
             state.id: min(known.get(state.id, math.inf), now_s + state.notice_s)
@@ -89,7 +93,7 @@ class Resizing:
         }
 
     def _last_switch_s(self, states: list[NodeState]) -> float:
-        """Return the time that leaves twice a step and a commit before the first preemption."""
+        """Return the last time to switch: two steps and commits before the first preemption."""
         if not self._preempted_s:
             return math.inf
         paces = [pace for state in states for pace in state.paces]

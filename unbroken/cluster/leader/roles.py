@@ -1,6 +1,7 @@
-"""The two ends of the launchers' protocol, on torch's TCPStore.
+"""The leader's and the follower's end of the launchers' protocol, on torch's TCPStore.
 
-Each runs in a thread, so a dead host cannot block a launcher.
+`Rendezvous` gives its launcher one of these roles, and a new one when the leader changes. Each role
+runs in a thread, so a dead host cannot block a launcher.
 
 Followers write their `NodeState` to the leader's store and read the `JobState` (see `mailbox`).
 The store holds no secret and no command.
@@ -36,10 +37,12 @@ from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.05
 MAX_POLLS_PER_S = 4000
-"""The limit for all launchers together. Larger jobs poll less often, down to once per heartbeat."""
+"""The most polls per second by all launchers together. Larger jobs poll less often, down to once
+per heartbeat.
+"""
 
 ROUND_TRIP_S = 0.01
-"""Within a data centre, with room to spare."""
+"""A generous round trip within a data centre."""
 
 _RESETS = (errno.ECONNRESET, errno.ECONNABORTED)
 
@@ -67,7 +70,7 @@ class Role(ABC):
         job: The last state received, at `heard_s`.
         is_closed: The leader has exited.
         error: Why the leader cannot be reached.
-        missed: On the leader, see `Roster.missed`.
+        missed: On the leader, the ids of the silent launchers whose beacons it should read.
     """
 
     def __init__(self, launcher: Launcher, leader: Leader) -> None:
@@ -200,6 +203,7 @@ class LeaderRole(Role):
             self._launcher.clock.sleep(2 * BEAT_S)
 
     def _is_superseded(self) -> bool:
+        """Return True if another launcher's claim to lead holds, and make that one `leader`."""
         job = self._membership.job
         is_new = not self.leader.term and job.round < 0
         claimant = self._mailbox.claimant(self._run_id) if is_new or job.lacks_lease else None
@@ -255,10 +259,11 @@ class FollowerRole(Role):
 
 
 class _ExitWatch:
-    """Holds an idle connection to each launcher's `alive_port`.
+    """Tells the leader at once that a launcher has exited, without waiting for a heartbeat.
 
-    The other host resets it when that launcher exits. A firewall may do so too, but then a new
-    connection succeeds.
+    It holds an idle connection to each launcher's `alive_port`. The other host resets the
+    connection when that launcher exits. A firewall may do so too, but then a new connection
+    succeeds.
     """
 
     def __init__(self) -> None:
@@ -269,7 +274,7 @@ class _ExitWatch:
         for state in states:
             if state.id not in self._known and state.alive_port:
                 self._known.add(state.id)
-                # Without it, the heartbeat decides.
+                # If no connection can be made, only the heartbeat shows the launcher's exit.
                 with contextlib.suppress(OSError, OverflowError, ValueError):
                     family, _, _, _, address = socket.getaddrinfo(
                         state.address, state.alive_port, type=socket.SOCK_STREAM
@@ -282,7 +287,7 @@ class _ExitWatch:
             name, connection, address = key.data
             self._selector.unregister(connection)
             with connection:
-                # Other errors: it never connected.
+                # Any other error means that the connection was never established.
                 if connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in _RESETS:
                     again[name] = self._connect(name, connection.family, address)
         if again:

@@ -1,5 +1,6 @@
-"""What the leader knows, and all its decisions share: the launchers, which of them have ranks, and
-the state of the job.
+"""The leader's record of a job: all launchers, which of them have ranks, and the job's state.
+
+`Membership` owns one `Roster`, and passes it to the modules that make its decisions.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.cluster.leader.rules import Rules
 
 MAX_MISSING = 64
-"""Every launcher receives their names."""
+"""The most missing members that the job's state names, because every launcher receives it."""
 
 _CLOSED_BEATS = 3
 """A closed connection alone stops the workers only after this much silence, because a firewall may
@@ -40,7 +41,7 @@ class Roster:
 
     Attributes:
         job: The state that the leader publishes next.
-        nodes: All launchers by id, including the leader's `own`.
+        nodes: All launchers by id. `own` is the leader's.
         members: Those that have ranks, by index.
         cut_off: The ids of the silent launchers that still write to the storage.
     """
@@ -75,9 +76,10 @@ class Roster:
             self.nodes[name].is_closed = True
 
     def is_suspect(self, node: Node) -> bool:
-        """A suspect node gets no ranks.
+        """Return True if a launcher has left, its connection has closed, or it is silent.
 
-        It counts as lost if there is a second sign: workers failed, or a replacement has arrived.
+        A suspect node gets no ranks. It counts as lost if there is a second sign: workers have
+        failed, or a replacement has arrived.
         """
         return (
             node.is_closed
@@ -104,7 +106,7 @@ class Roster:
 
     @property
     def missed(self) -> list[str]:
-        """The ids of the launchers whose beacons are of interest, the members' first."""
+        """The ids of the silent launchers whose beacons to read (`beacons.py`), members first."""
         since_s = self.now_s - self.rules.timeouts.missed_s
         members = set(self.members.values())
         quiet = [
@@ -112,14 +114,14 @@ class Roster:
             for node in self.nodes.values()
             if node.heard_s < since_s and not node.is_closed and node.state.status != "left"
         ]
-        # A node that was replaced long ago may stay silent for good.
+        # Only a silent member is a reason to look: a replaced node may stay silent for good.
         if members.isdisjoint(quiet):
             return []
         return [node.state.id for node in sorted(quiet, key=lambda node: node not in members)]
 
     @property
     def missing(self) -> dict[int, str]:
-        """See `JobState.missing`."""
+        """The names of the members that are silent or have exited, by index."""
         suspects = (
             (index, member.host)
             for index, member in enumerate(self.job.members)
@@ -129,7 +131,7 @@ class Roster:
 
     def status(self, node: Node) -> str:
         """Return what the node does in the current round."""
-        # A round of another leader.
+        # The node's last round was started by another leader.
         if node.state.round > self.job.round and node.state.status != "running":
             return "waiting"
         return node.state.status if node.state.round == self.job.round else "starting"
@@ -161,6 +163,7 @@ class Roster:
         )
 
     def _fitting_counts(self) -> list[int]:
+        """Return the numbers of nodes that keep the global batch, or [] if none is singled out."""
         workers = self.own.state.workers
         if not self.job.fits.sizes or any(member.workers != workers for member in self.job.members):
             return []
@@ -173,7 +176,7 @@ class Roster:
         return self.now_s - self.own.arrived_s > 4 * self.rules.beat_s
 
     def is_settled(self, nodes: Iterable[Node]) -> bool:
-        """Return True once these nodes have waited out the last call for further ones."""
+        """Return True once all these nodes have waited `last_call_s` for further nodes."""
         return all(self.now_s - node.arrived_s >= self.rules.last_call_s for node in nodes)
 
     @property

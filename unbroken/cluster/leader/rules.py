@@ -8,7 +8,7 @@ from unbroken.core.host.hosts import Timeouts
 
 BEAT_S = 0.5
 MAX_BEATS_PER_S = 8000
-"""The limit for all launchers together."""
+"""The most heartbeats per second that all launchers together send to the leader."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,7 @@
-"""Choose the launchers that get an index, and the spares that take over.
+"""Choose which launchers get a node index, and so ranks, in the next round.
 
-A node keeps its index, so its ranks stay with their memory snapshots, and a spare takes the free
-index.
+A node keeps its index, so its ranks stay with their memory snapshots. If node 1 of three is lost,
+nodes 0 and 2 stay as they are, and a spare takes index 1.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
     nodes = [node for node in nodes if not roster.is_suspect(node) and not node.state.is_leaving]
     unwanted = {node for node in nodes if node.state.drain or node.state.id in out}
     nodes.sort(key=lambda node: (node in unwanted, node not in held, _preference(node)))
-    # Those only serve to reach the minimum.
+    # Drained and set-aside nodes sort last, and are kept only to reach the minimum size.
     del nodes[max(roster.min_nodes, len(nodes) - len(unwanted)) :]
     if (count := roster.largest_fit(len(nodes))) < min(len(nodes), rules.max_nodes):
         nodes = sorted(nodes, key=lambda node: held.get(node, rules.max_nodes))[:count]
@@ -55,7 +55,7 @@ def _fits(roster: Roster, node: Node, index: int) -> bool:
 
 
 def usable_spares(roster: Roster, waiting: list[Node]) -> list[Node]:
-    """Return the waiting launchers against which nothing speaks, the best first."""
+    """Return the waiting launchers that are neither drained nor excluded, the best first."""
     out = excluded_nodes(roster.job.moves)
     return sorted(
         (node for node in waiting if not node.state.drain and node.state.id not in out),
@@ -118,7 +118,7 @@ def room_of(roster: Roster, index: int, waiting: list[Node]) -> Room:
 
 
 def forget_old_moves(roster: Roster) -> None:
-    """A move ends with its launcher, and when a suspect node is needed again."""
+    """Drop the moves whose launcher has exited, or whose excluded node has ranks again."""
     if not roster.job.moves:
         return
     members, kept = {member.id for member in roster.job.members}, []

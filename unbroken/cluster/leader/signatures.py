@@ -30,10 +30,10 @@ def sender_of(value: bytes) -> str:
 
 
 class Signer:
-    """One launcher's secrets, and what it remembers of the other launchers' signatures.
+    """Signs the values that one launcher writes to the leader's store, and verifies those it reads.
 
     Without `--attach`, the run folder is unknown until a worker opens it. Until then nothing can
-    be signed. A key that was read in that time needs a signature from its first signed value on.
+    be signed. A key that was read in that time may stay unsigned until its first signed value.
 
     Args:
         is_required: Accept no unsigned value, even before a secret is known.

@@ -1,5 +1,8 @@
 """Decide how long a running job waits for members that have fallen silent.
 
+A silent node may be dead, or behind a network outage that the workers would outlast. The leader
+calls `judge_silence`, and a follower whose leader is silent calls `known_job`.
+
 | The silent nodes | A spare or a smaller job | The workers are ended |
 |---|---|---|
 | any | is not possible | when their process group times out |
@@ -20,7 +23,7 @@ from unbroken.core.restarts.silence import patience_s
 MAX_NAMED = 8
 
 SHOWN_IN_STEPS_OF_S = 5
-"""Each change of the job's state is a message to every node."""
+"""Waits are rounded to this, because each change of the job's state is a message to every node."""
 
 
 def rounded_s(lasted_s: float) -> float:
@@ -55,6 +58,7 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
     # As in `assign`, a node that is drained or set aside serves to reach the minimum.
     reserves = min(len(not_evicted(roster, waiting)), roster.min_nodes - heard)
     spares = max(len(usable_spares(roster, waiting)), reserves)
+    # "Ours" is the leader's side of a network partition, and "theirs" is the silent side.
     ours_s = _restart_s(roster, heard, spares)
     restart_s = ours_s if may_start else None
     if not silent:
@@ -77,7 +81,8 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
         and lasted_s + roster.rules.timeouts.lease_s
         > longest_wait_s(roster.rules, transport_s, theirs_s)
     )
-    # Or a launcher on this side that still reaches the lease.
+    # A leader that has lost the lease also gives way, to a launcher on its own side that can still
+    # reach the lease.
     gives_way |= restart_s != ours_s and lasted_s > roster.rules.timeouts.lease_s
     silence = Silence(
         here=roster.own.state.host,
@@ -104,7 +109,7 @@ def known_job(
 
     Args:
         last: The last state that it has heard, `silent_s` ago.
-        alive: See `Beacons.alive`.
+        alive: The silent launchers whose beacons show that they live.
         has_answered: That state is from the leader that it follows now.
     """
     timeouts = rules.timeouts
@@ -179,5 +184,6 @@ def _restart_s(roster: Roster, members: int, spares: int) -> float | None:
         return 0 if has_standbys else job.start_s
     if (smaller := roster.largest_fit(members + spares)) < roster.min_nodes:
         return None
-    # It starts again when it grows back, and meanwhile gains only its share of each second.
+    # A smaller job restarts twice, to shrink and to grow back. Meanwhile each second is worth only
+    # `smaller / size` of a second's training.
     return 2 * job.start_s * size / smaller

@@ -143,6 +143,7 @@ def _slowest(members: Sequence[NodeState], ignored_nodes: set[int]) -> _Slow | N
         excess, factor = pace.forward_share - expected, pace.forward_share / expected
         found = [(0.0, 1.0)]
         if excess >= MIN_LOSS and factor >= SLOW_FACTOR:
+            # A rank that needs `factor` times as long cannot cost more than 1 - 1 / factor.
             found.append((min(STEP_OVER_FORWARD * excess, 1 - 1 / factor), factor))
         if usual_probe_s and pace.probe_s >= SLOW_FACTOR * usual_probe_s:
             found.append((1 - usual_probe_s / pace.probe_s, pace.probe_s / usual_probe_s))
@@ -162,8 +163,9 @@ def _slowest(members: Sequence[NodeState], ignored_nodes: set[int]) -> _Slow | N
 def _is_worth_it(slow: _Slow, state: NodeState, lasted_s: float) -> bool:
     """Return True if a slowdown justifies the restart that a move needs.
 
-    A slowdown may end at any time. So the restart is paid for once the slowdown has cost as much,
-    and only if the rest of the run would lose as much too.
+    A slowdown may end at any time. So the job restarts only once the slowdown has cost as much as a
+    restart, and only if the rest of the run would lose as much too. With a loss of 20 % and a
+    restart of 60 s, that is after 300 s.
     """
     pace = state.paces[slow.local_ranks[0]]
     is_confirmed = lasted_s >= max(CONFIRM_S, CONFIRM_REPORTS * pace.window_s)

@@ -1,6 +1,8 @@
 """Plan the next round, so that hot standbys can form its process group in advance.
 
-A process group cannot exchange a member, so each possible next round has standbys of its own.
+A process group cannot exchange a member, so each possible next round has a *group* of its own: a
+standby for each of its ranks. `Membership` calls `plan_groups` while the job runs, and `group_for`
+when it starts a round.
 
 While the leader plans a change of nodes, there is one group, for the round after that change.
 Otherwise there are groups only if all nodes want them. The first has the present nodes. Each
@@ -28,17 +30,18 @@ from unbroken.cluster.leader.seating import assign
 from unbroken.core.restarts.failures import OUTAGES
 
 MAX_LOSS_GROUPS = 4
-"""Each takes one more process and device context for every rank."""
+"""The most groups for the loss of a node. Each takes a process and a device context per rank."""
 
 MAX_CHANGED_NODES = 256
-"""Every launcher receives a group's list of them. A larger change is not prepared."""
+"""The most nodes that a group may change, because every launcher receives their list."""
 
 _NEED_NEW_PROCESSES = (*OUTAGES, "host_memory", "device_memory")
-"""After these, a standby's files and connections may be stale, or it was part of the cause."""
+"""After these failures, a standby's files and connections may be stale, or it helped to cause them.
+"""
 
 
 def in_order(members: dict[int, Node]) -> list[Node]:
-    """Return the nodes of a round by index. The last ones fill the gaps."""
+    """Return the nodes of a round by index. The last ones fill the gaps: 0, 2, 3 give 0, 3, 2."""
     count = len(members)
     beyond = [node for index, node in sorted(members.items()) if index >= count]
     return [members.get(index) or beyond.pop() for index in range(count)]
@@ -78,7 +81,7 @@ def plan_groups(roster: Roster, waiting: list[Node], planned: list[NodeState]) -
     wants_groups = roster.members[0].state.wants_standbys or job.keeps_groups
     if not (planned or wants_groups or job.standby_groups):
         return
-    # The groups serve both if a silent node returns and if it does not.
+    # While a member is suspect, keep the groups: they serve whether or not it returns.
     if any(map(roster.is_suspect, roster.members.values())):
         return
     rounds = [planned] if planned else _likely_rounds(roster, waiting) if wants_groups else []

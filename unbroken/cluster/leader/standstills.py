@@ -1,5 +1,6 @@
-"""Time a job whose ranks are all idle outside the training loop: in their set-up, after the loop,
-or at their exit.
+"""Detect a hang outside the training loop: in the set-up, after the loop, or at the exit.
+
+Each launcher reports when its workers are idle, and the leader times how long all of them are.
 
 The clock runs only while no rank of any node works, so the limits need not cover a download or a
 rank that prepares data alone.
@@ -37,19 +38,19 @@ def limit_s(cause: Idleness, job: JobState, num_alarms: int) -> float:
         return IDLE_FLOOR_S
     if cause.stage == "exit":
         return IDLE_FLOOR_S if cause.late.rank > 0 else FIRST_RANK_EXIT_S
-    # No peer can hold it up, and it may be serving its model.
+    # A single rank cannot be waiting for a peer, and after its loop it may be serving its model.
     if cause.stage == "finish" and job.world_size == 1:
         return math.inf
     patience: float = HANG_PATIENCE**num_alarms
     if cause.stage == "start" and job.idle_start_s is not None:
         learned_s = patience * max(IDLE_FLOOR_S, HANG_FACTOR * job.idle_start_s)
         return learned_s if num_alarms < 2 else max(learned_s, STEP_TIMEOUT_S)
-    # A third alarm would stop a job of which nothing says that it ever is faster (I23).
+    # A third alarm would stop the job, without evidence that this stage is ever shorter (I23).
     return patience * STEP_TIMEOUT_S if num_alarms < 2 else math.inf
 
 
 class Standstills:
-    """The leader's timer."""
+    """Times how long all ranks are idle. `Membership` calls `update` while the job runs."""
 
     def __init__(self) -> None:
         self._num_alarms: Counter[str] = Counter()
@@ -61,7 +62,7 @@ class Standstills:
     def update(self, job: JobState, nodes: Sequence[NodeState], round_s: float) -> JobState:
         """Return the job with its `standstill` and `idle_start_s`.
 
-        `nodes` are still in the round, which has run for `round_s`.
+        `nodes` are the members whose workers have not finished. The round has run for `round_s`.
         """
         since_s = min(max(0.0, round_s - self._looked_s), MAX_TICK_S)
         if round_s < self._looked_s:  # a new round
@@ -82,6 +83,7 @@ class Standstills:
             return job if job.standstill is None else replace(job, standstill=None)
         self._idle_s += since_s
         self._longest_s = max(self._longest_s, self._idle_s)
+        # Prefer a report from before the exit, and then one that names a rank.
         node, cause = min(
             reports.items(), key=lambda item: (item[1].stage == "exit", item[1].late.rank < 0)
         )
@@ -93,7 +95,8 @@ class Standstills:
         if standstill.is_overdue:
             self._num_alarms[cause.stage] += 1
         elif known is not None or self._idle_s < max(SHOWN_AFTER_S, allowed_s / 10):
-            # Each change is a message to every node.
+            # Publish a standstill only when it gets long and when it is overdue, because each
+            # change of the job's state is a message to every node.
             return job
         return replace(job, standstill=standstill)
 
