@@ -5,10 +5,11 @@ If only rank 0's copy were saved, a restart would overwrite the others with it. 
 sorted into *groups* (`groups.py`), and a group is saved per rank once its copies have differed.
 `state.per_rank` has the stored form.
 
-State that nothing is known to keep equal is saved once for as long as it is equal. The ranks
-compare it at the start, after the first step of an external loop, and before a snapshot that they
-wait for. The fingerprints of other snapshots are compared one step later, with the replicas', and a
-snapshot in which a group differs for the first time is taken again.
+A piece is *trusted* if DDP, a device mesh or `Run` keeps it equal, so that a difference is a fault.
+Any other piece is saved once for as long as it is equal. The ranks compare its *fingerprint*, a
+hash of its value, at the start, after the first step of a script's own loop, and before a snapshot
+that they wait for. For other snapshots, `IntegrityMonitor` compares the fingerprints one step
+later, and a snapshot in which a group differs for the first time is taken again.
 
 No collective is added to an ordinary boundary, because one rank may evaluate there for longer than
 any timeout.
@@ -41,13 +42,13 @@ _MAX_NAMED = 3
 _LEVELS: tuple[Distrust, ...] = ("", "optimizer", "all")
 
 _Summand = tuple[Piece, str, bytes, int]
-"""A piece, its group, the text of its form, and its factor."""
+"""A piece, its group, its pointer, dtype and shape as text, and the factor of its hash."""
 
 
 class Differences:
-    """The groups of state that this rank saves for itself.
+    """Tracks which groups differ between the ranks, and marks their pieces to be saved per rank.
 
-    Until `begin` is called, there are none and nothing is compared.
+    Each rank's `LiveState` has one. Until a recovery calls `begin`, nothing is compared.
 
     Attributes:
         separate: The groups that have been seen to differ. The set only grows within a generation.
@@ -93,7 +94,7 @@ class Differences:
         Args:
             exchange: All ranks.
             wrappers: The DDP wrappers of an external loop, or None under `Run`.
-            distrust: What this rank's restored record says.
+            distrust: The level that this rank's restored snapshot has stored. See `distrust`.
         """
         stages = self._state.parts.stages
         self._rank = exchange.rank
@@ -131,7 +132,7 @@ class Differences:
             self._members = self.classifier()(items)
 
     def classifier(self) -> Classifier:
-        """Return what `as_stored_by` needs to know about the models, as they are now."""
+        """Return a function that sorts items into groups, given the models as they are now."""
         return (
             classifier_of(self._state, self._reduced, len(self._ranks))
             if self.is_active
@@ -151,9 +152,9 @@ class Differences:
         return self._stored(items, cautious=cautious)
 
     def as_stored_by(self, rank: int, items: list[Item], classify: Classifier) -> list[Item]:
-        """Return the items as a cautious snapshot of this rank or a replica holds them.
+        """Like a cautious `as_stored`, but for `rank`, which may be a replica of this rank.
 
-        Safe in any thread.
+        A rescue uses it. Safe in any thread.
         """
         other = copy.copy(self)
         other._rank, other._members = rank, classify(items)
@@ -178,7 +179,10 @@ class Differences:
         return stored + self._state.as_stored(record)
 
     def _may_differ(self, piece: Piece, member: Member) -> bool:
-        """A held tensor joins the state when it first changes, and perhaps on one rank only."""
+        """Return True if a piece may have begun to differ since the last comparison.
+
+        A held tensor joins the state when it first changes, and perhaps on one rank only.
+        """
         is_new = piece.pointer.startswith(HELD) and not member.mesh and piece not in self.compared
         return member.is_minor or is_new
 
@@ -287,8 +291,8 @@ class Differences:
             form = f"{piece.pointer} {piece.dtype} {piece.shape} {piece.offsets}".encode()
             copies = len(self._ranks) // max(len(member.mesh), 1)
             factor = 1 - copies if self._is_in_first_copy(member) else 1
-            # Of trusted optimizer state only the form counts: optimizers such as Muon keep a
-            # weight's state on one rank.
+            # Of trusted optimizer state, only the names and shapes are compared. That finds an
+            # optimizer such as Muon, which keeps each weight's state on one rank.
             constants[member.group] += (
                 factor * xxh3_64_intdigest(form) if self._is_trusted(member) else 0
             )
@@ -301,6 +305,7 @@ class Differences:
         return self._ranks[0] in (member.mesh or [self._rank])
 
     def _as_own(self, item: Item, member: Member) -> Item:
+        """Mark an item as saved per rank. The first copy stays the one that new ranks get."""
         if self._is_in_first_copy(member):
             return Item(item.piece, item.data, is_partial=True)
         return Item(replace(item.piece, scope="rank", offsets=UNSET, global_shape=UNSET), item.data)

@@ -1,8 +1,8 @@
-"""Sort a rank's pieces into groups that are compared between ranks as a whole, and tell which are
-known to be replicated.
+"""Sort a rank's pieces into the groups that `Differences` compares between ranks.
 
 A group is a weight, one weight's optimizer state, a large tensor, or the small pieces of one object
-such as an entry of `extras`.
+such as an entry of `extras`. If one piece differs, each rank saves its whole group. Only *logical*
+pieces are sorted: those that are normally stored once for all ranks.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def classifier_of(
 ) -> Classifier:
     """Return a function that describes the logical pieces that could be saved per rank, by pointer.
 
-    It does not read the models.
+    The returned function does not read the models.
 
     Args:
         state: This rank's live objects.
@@ -106,6 +106,7 @@ def classifier_of(
             piece = item.piece
             local = piece.pointer if stages is None else stages.local_pointer(piece.pointer)
             mesh = () if piece.offsets is UNSET or item.mesh is None else _ranks_of(item.mesh)
+            # A tensor that is sharded over all ranks has no second copy to compare with.
             tiles_all_ranks = piece.offsets is not UNSET and len(mesh) in (0, num_ranks)
             if (
                 piece.scope != "logical"
@@ -176,7 +177,8 @@ def _classify(
 def _object_of(pointer: str) -> str:
     """Return the pointer of the object that a small piece belongs to.
 
-    It may gain and lose pieces without becoming another group.
+    For "/extras/ema/decay", that is "/extras/ema". The object may gain and lose pieces without
+    becoming another group.
     """
     tokens = pointer.split("/")
     if tokens[1] == "extras":

@@ -1,4 +1,6 @@
-"""Identify a batch by its contents, for loops whose sample ids are unknown.
+"""Hash a batch's contents for the journal, because a script's loop reports no sample ids.
+
+A restart that repeats a step compares the digests, to see whether it has got the same data.
 
 Training may never read all of a batch. If reading it fails here, as for a lazy mapping, a tensor on
 the meta device or a list that contains itself, the batch is identified by its class alone.
@@ -35,12 +37,12 @@ def content_digest(value: Any) -> str:
 
 
 class PendingDigest:
-    """The `content_digest` of a batch, which `str` computes.
+    """A batch's `content_digest` that is computed later, by `str(digest)` at the end of the step.
 
     By then the device is busy with the batch, so hashing delays nothing.
 
     Tensors on a device are copied to pinned memory at once, without a wait. Those on the host are
-    hashed as they are at the end.
+    not copied, and are hashed with the values that they have at the end.
     """
 
     def __init__(self, value: Any) -> None:
@@ -62,9 +64,9 @@ class PendingDigest:
         return _hash(self._parts)
 
     def if_arrived(self) -> str:
-        """Return the digest without a wait, or "".
+        """Return the digest if the copies from the device have arrived, or else "".
 
-        A batch with a tensor on the host has none before the step ends, which may change it.
+        A batch with a tensor on the host always gives "", because the step may change that tensor.
         """
         num_tensors = sum(not isinstance(part, bytes) for part in self._parts)
         is_copied = num_tensors == self._num_copied

@@ -1,5 +1,7 @@
-"""Load the weights that `keep_best` has kept into the live model, for a trainer whose own best
-checkpoint is lost.
+"""Load the weights of the run's best step, which `keep_best` has kept, into the live model.
+
+If a trainer's own best checkpoint was lost with a node's disk, `integrations/best_model.py` does
+this at the end of the training, and lets the trainer write that checkpoint again.
 """
 
 from __future__ import annotations
@@ -31,13 +33,13 @@ class BestWeights:
         self._live = session.context.live
 
     def first_named(self, name: str) -> str:
-        """Return the name that the lowest rank has given, or "" if none has."""
+        """Return the first `name` that is not empty, in rank order, or "" if all are empty."""
         return next(filter(None, self._connections.exchange.share(name, str)), "")
 
     def step_with(self, metric: str, score: float) -> int | None:
-        """Return the first stored step that has logged this value, or None.
+        """Return the first step with a checkpoint whose logged `metric` equals `score`, or None.
 
-        Rank 0's arguments count.
+        Only rank 0's arguments are used.
         """
         exchange = self._connections.exchange
         steps = on_rank_0(exchange, partial(self._steps_with, metric, score))

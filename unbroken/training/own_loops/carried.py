@@ -22,13 +22,13 @@ class CarriedVariables:
     """Watches the variables of the function that runs the loop.
 
     Args:
-        frame: A frame of the loop's iterator.
+        frame: A frame of the generator that gives the loop its batches.
         saved: The dicts whose values a snapshot holds.
         path: The file for the names, one on each line.
     """
 
     def __init__(self, frame: FrameType, saved: list[Mapping[str, Any]], path: str) -> None:
-        # Ours, and wrappers such as tqdm.
+        # Go up to the loop's function, past our generators and wrappers such as tqdm.
         while frame.f_back is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
             frame = frame.f_back
         self._frame = frame
@@ -37,7 +37,7 @@ class CarriedVariables:
         self._before = {name: _arrays(value) for name, value in frame.f_locals.items()}
 
     def write(self) -> None:
-        """Write the names of the suspects. Call between two iterations."""
+        """Write the names of the unsaved variables that may carry data. Call between iterations."""
         saved = {
             id(one)
             for values in self._saved

@@ -1,4 +1,4 @@
-"""Limit the checks that no resume needs to a share of the training time."""
+"""Limit the optional checks of a step, such as our own gradient norm, to a share of the time."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from unbroken.core.ports import COST_CLOCK, Clock
 
 CHECK_SHARE = 0.001
-"""Their part of the 1 % that all our work may take."""
+"""The checks' share of the training time. It is part of the 1 % that all our work may take."""
 
 ALLOWANCE_S = 0.1
-"""What they may cost beyond that share, so that a small model is checked in every step."""
+"""The checks may cost this much more, so that a small model is checked in every step."""
 
 DEVICE_BYTES_PER_S = 1e12
 """The assumed speed of a pass over an accelerator's memory, which the host cannot time without a
@@ -20,7 +20,10 @@ wait.
 
 
 class CheckBudget:
-    """A token bucket of one rank. A check that overdraws it is paid off before the next."""
+    """The time that one rank may still spend on optional checks, as a token bucket.
+
+    A check may overdraw it. After an overdraft of 10 ms, the next check waits for 10 s.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

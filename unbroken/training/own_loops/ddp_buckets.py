@@ -45,7 +45,7 @@ def can_replay(model: Any) -> TypeGuard[DistributedDataParallel]:
         or model.static_graph
     ):
         return False
-    # A hook keeps its state by bucket.
+    # Two ranks add in only one order, but a communication hook keeps its state by bucket.
     layout_matters = model.process_group.size() > 2 or bool(hook_states(model))
     return layout_matters and not any(
         getattr(module, "sparse", False) is True for module in model.modules()
@@ -55,7 +55,7 @@ def can_replay(model: Any) -> TypeGuard[DistributedDataParallel]:
 def hook_states(ddp: DistributedDataParallel) -> list[Any]:
     """Return the mutable states of the communication hooks, such as PowerSGD's residuals.
 
-    One that holds a module is a trainer, whose state is found in the usual way.
+    A state that holds a module is left out. It is a trainer, which is searched for held state.
     """
     return [
         state
@@ -80,7 +80,7 @@ def skip_next_sync(wrappers: Mapping[str, DistributedDataParallel], keys: Contai
 
 
 class BucketOrder:
-    """Records the order of the first backward pass."""
+    """Records the order in which a DDP model's gradients first become ready, or replays it."""
 
     def __init__(self, ddp: DistributedDataParallel) -> None:
         self._ddp: Any = ddp
@@ -101,7 +101,7 @@ class BucketOrder:
             }
             return
         self._order = saved.tolist()
-        # Or this pass would replace the restored buffers by the first rank's.
+        # Otherwise this forward pass would replace the restored buffers by the first rank's.
         self._ddp.require_forward_param_sync = False
         with (
             Patch(declared.BUCKET_REPLAY, self._ddp, _run_ddp_forward=self._zero_loss),

@@ -1,6 +1,7 @@
 """Find the DeepSpeed engines among the objects that a loop has passed.
 
-All loop drivers share this.
+A script may pass the result of `deepspeed.initialize()` as its model. Before the restore,
+`LoopState` takes it apart into the model, optimizer, scheduler and counters that snapshots hold.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _MAX_WRAPPERS = 4
 class DroppedUpdates:
     """Notices the steps in which the engines have dropped every update after an overflow.
 
-    The script need not ask its engine, so no driver can rely on being told.
+    A script need not ask its engine about overflows, so `OwnLoop` reads the engines' counters.
     """
 
     def __init__(self, engines: list[DeepSpeedView]) -> None:
@@ -90,7 +91,7 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
 
 
 def _require_no_engine(model: Any) -> None:
-    """Without its engine, a model's master weights and moments would be in no checkpoint."""
+    """Refuse a DeepSpeed model that comes without its engine, which has the master weights."""
     trained = (
         (parameter for parameter in model.parameters() if parameter.requires_grad)
         if isinstance(model, nn.Module)
@@ -120,7 +121,7 @@ def _holds(outer: Any, attribute: str, wanted: Any) -> bool:
 
 
 def layers_of(outer: Any, attribute: str) -> Iterator[Any]:
-    """Yield a wrapper, and each object that the one before holds as `attribute`."""
+    """Yield nested wrappers from the outside in: `outer`, `outer.optimizer` and so on."""
     for _ in range(_MAX_WRAPPERS):
         yield outer
         outer = getattr(outer, attribute, None)

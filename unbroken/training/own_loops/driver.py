@@ -1,5 +1,8 @@
-"""A script's or trainer's loop as a session's driver: its stored options, and how a resume follows
-another batch split, such as 4 ranks with 16 samples each after 8 ranks with 8.
+"""Answer a `Session`'s questions about a script's or trainer's loop, while it opens the run.
+
+The session asks which options a new run stores, and how a resume follows another *batch split*,
+such as 4 ranks with 16 samples each after 8 ranks with 8. The stored options call such a loop
+"foreign".
 """
 
 from __future__ import annotations
@@ -40,7 +43,10 @@ In a run of version 2, `--loops` does not track the iterators of `loops.setup_it
 
 @dataclass(kw_only=True)
 class OwnLoopDriver(Driver):
-    """The loop divides its steps and reduces its gradients itself, so any mesh will do."""
+    """The `Driver` that `OwnLoop` gives to its session.
+
+    The loop divides its steps and reduces its gradients itself, so any device mesh is accepted.
+    """
 
     is_followed = True
 
@@ -93,7 +99,7 @@ class OwnLoopDriver(Driver):
             }
 
     def new_options(self, settings: RunSettings, exchange: Exchange) -> dict[str, Any]:
-        """`batch_scaling` is not among them, because each launch may choose."""
+        """Return the options to store. `batch_scaling` is left out: each launch may choose it."""
         self._agree_on_length(exchange)
         world_size = exchange.world_size
         options: dict[str, Any] = {
@@ -157,7 +163,7 @@ class OwnLoopDriver(Driver):
     def compare_job(
         self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange
     ) -> JobComparison:
-        """See `JobCheck.compare`."""
+        """Return how this launch's initial weights and data differ from the run's."""
         if self.data.job is None:
             return JobComparison()
         change = self._change(plan, saved, exchange)
@@ -196,14 +202,14 @@ class OwnLoopDriver(Driver):
         if self.data.loader_change is not None and plan.stored_world_size == exchange.world_size:
             own = self.data.loader_change(saved)
             sides = None if own is None else (dict(own.before), dict(own.now))
-            # The ranks must agree, also if only one has lost a sample.
+            # All ranks must see a change, even if the data of only one rank has another length.
             of_ranks = exchange.share(sides, tuple[dict[str, int], dict[str, int]] | None)
             if sides := sides or next(filter(None, of_ranks), None):
                 before, now = before | sides[0], now | sides[1]
         return SplitChange(before, now)
 
     def _scaling(self, settings: RunSettings, plan: Plan, world_size: int) -> Scaling | None:
-        """Follow `batch_scaling` in a loop whose ranks keep their batch."""
+        """Return the learning rate's factor for a changed global batch, by `batch_scaling`."""
         rule = settings.config.batch_scaling
         if rule not in RULES:
             return None

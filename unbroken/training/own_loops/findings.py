@@ -1,4 +1,7 @@
-"""Collect what is known against a resume on each rank, and pass it to the decision."""
+"""Collect each rank's *findings*: the evidence that a resume is not exact.
+
+`session/decision.py` decides whether training may go on despite a finding.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,9 @@ from unbroken.training.session.session import Session
 class ResumeFindings:
     """The evidence against one resume, such as a value that could not be restored.
 
-    Any rank may `add` one at any time. As soon as the run is open, one that the user has not
-    allowed stops the job. Rank 0 logs its others at once. At the end of the first step it also logs
-    the other ranks', and journals all of them.
+    Any rank may `add` a finding at any time. As soon as the run is open, a finding that the user
+    has not allowed stops the job. Rank 0 logs its allowed findings at once. At the end of the first
+    step it also logs those of the other ranks, and journals all of them.
     """
 
     def __init__(self) -> None:
@@ -39,7 +42,7 @@ class ResumeFindings:
                 self._decide(self._session, finding, cause, lacks_loss)
 
     def opened(self, session: Session) -> None:
-        """Decide on the findings of the restore. Raises Refused."""
+        """Decide on the findings that were added before the run was open. Raises Refused."""
         self._session = session
         while self._early:
             self._decide(session, *self._early.pop(0))

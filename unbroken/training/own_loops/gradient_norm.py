@@ -1,8 +1,9 @@
 """Observe the gradient norm of an external loop, before clipping and without a wait for the device.
 
-A loop that clips has computed the norm anyway, and so has an engine. Otherwise it is computed after
-the optimizer's step, and replicas divide that pass over the gradients among themselves. Each rank
-has one value. Their root mean square is the norm.
+`SpikeWatch` looks for spikes in it. A loop that clips has computed the norm anyway, and so has an
+engine such as DeepSpeed. Otherwise it is computed after the optimizer's step, and replicas divide
+that pass over the gradients among themselves. Each rank has one value, and the root mean square of
+these values is the norm.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from unbroken.training.own_loops.deepspeed_engines import layers_of
 from unbroken.training.stream_probe import is_tracing
 
 _installed: list[ExitStack] = []
-"""The hooks of the newest loop.
+"""The hooks of this process's newest loop.
 
-It removes those of an earlier one, which may have failed without closing.
+`install` first removes those of an earlier loop, which may have failed without closing.
 """
 
 
@@ -119,7 +120,7 @@ class GradientNorm:
     def _clipped(self, norm: torch.Tensor) -> None:
         self._has_clipped = True
         if type(norm) is torch.Tensor and not norm.requires_grad:
-            self._norms.append(norm.clone())  # the script may change its own
+            self._norms.append(norm.clone())  # the script may change its tensor in place
         else:
             self._optional.call(lambda: self._add(sharded.local(norm).detach(), _num_shards(norm)))
 
@@ -151,7 +152,8 @@ class GradientNorm:
             self._add(get_total_norm(dense), self._num_replicas * _num_shards(gradients[0]))
 
     def _add(self, norm: torch.Tensor, num_parts: int) -> None:
-        # Also a copy, which the script cannot change.
+        # The factor turns the ranks' mean of squares into a sum over the parts. The product is also
+        # a new tensor, which the script cannot change.
         self._norms.append(norm * math.sqrt(num_parts))
 
 

@@ -62,7 +62,7 @@ class JoinWatcher:
         return int(self._roll_call.get_future().wait()[0]) < self._num_ranks
 
     def defer(self, action: Callable[[], None]) -> bool:
-        """Inside a block, postpone `action` until its end, and return True."""
+        """Postpone `action` until the end of the block. Outside a block, only return False."""
         if self.is_inside:
             self._deferred.append(action)
         return self.is_inside

@@ -1,11 +1,13 @@
-"""The state of an external loop beside its models and optimizers, and the order of its restore.
+"""Restore the state that a script's loop has beside its models and optimizers.
 
-LoopState()    looks at the script's own values
-               (the session then loads the tensors)
-resume()       takes over the rest of this rank's stored state
-               (the stack's start-up hooks run again, and create further objects)
-settle()       puts the held values into those objects, and cuts the logs
-begin()        restores the named variables, and starts to look for changes
+An example is the best loss in a trainer's callback. `OwnLoop` makes these calls at each start:
+
+    LoopState()   looks at the values that the script has built
+                  (the session then loads the tensors)
+    resume()      takes over the rest of this rank's stored state
+                  (start-up hooks such as `on_train_begin` run again, and create further objects)
+    settle()      puts the held state into those objects, and cuts the job's logs back
+    begin()       restores what the option `variables` names, and starts to look for changes
 """
 
 from __future__ import annotations
@@ -62,14 +64,14 @@ class _LoopRewind(Rewind):
 
 
 class LoopState:
-    """Held values, named variables, DDP's buckets, the job's logs and its identity.
+    """One rank's held state, named variables, DDP buckets, log lengths and `JobCheck`.
 
     See `OwnLoop` for the arguments.
 
     Attributes:
         training: The models, optimizers and generators, with those that engines bring.
         ranks_per_batch: How many ranks compute the same samples.
-        findings: What is known against the resume.
+        findings: The evidence that this resume is not exact.
     """
 
     def __init__(
@@ -126,7 +128,7 @@ class LoopState:
     def adopt_options(self, plan: Plan) -> None:
         """Take over the options that the run was created with."""
         self.digest_elements: int | None = plan.options.get("digest_elements")
-        """See `DIGEST_ELEMENTS`."""
+        """A batch's larger tensors are sampled for its digest. None if the run hashes them all."""
         self.start_from = self._config.start_from if plan.source == "fresh" else None
         """The imported checkpoint, if this start created the run from one."""
         self._data.is_upgraded = is_old(plan.options)
@@ -134,7 +136,7 @@ class LoopState:
     def resume(
         self, session: Session, seeded: dict[str, Any], completed: Callable[[], int]
     ) -> None:
-        """Call on all ranks, also in a new run.
+        """Take over this rank's stored state. Call on all ranks, also in a new run.
 
         Args:
             seeded: The random streams as the script's set-up has left them.
@@ -192,17 +194,17 @@ class LoopState:
         self._data.named_state = lambda: self._named.state(has_stepped=self._completed() > 0)
         self.logs.resume()
         change = self._session.generation.split_change
-        if change is None or not change.is_resized:  # otherwise they may be another rank's
+        if change is None or not change.is_resized:  # else the files may be another rank's
             self.findings.add(self.logs.lost_files(), lacks_loss=is_initial)
 
     def before_forward(self) -> None:
-        """Decide on the data of a resume's first step, before that step's update."""
+        """In a resume's first step, refuse another job or other data before any update."""
         if self._is_unchecked:
             self._session.context.relaunch.require_same_job()
             self._check_data()
 
     def check_restore(self) -> None:
-        """Journal what all ranks have found against the resume.
+        """Journal the evidence of all ranks that the resume is not exact.
 
         Call on all ranks in each step. Only the first one after a restart has a collective.
         """
@@ -219,7 +221,10 @@ class LoopState:
             self.findings.add(finding, lacks_loss=is_initial if is_position else None)
 
     def before_boundary(self, *, last: bool) -> None:
-        """With `last`, no step is repeated after this snapshot, which would show a missed write."""
+        """Prepare for a snapshot.
+
+        With `last`, all held tensors are hashed, because no repeated step can show a missed write.
+        """
         self.training.models.first_ranks_buffers = {}
         if self._held is not None:
             trial = self._config.trial
@@ -228,10 +233,12 @@ class LoopState:
             write_fingerprints(self._held.fingerprints, trial, self._completed(), rank)
 
     def check_if_finished_before(self) -> None:
-        """Call when a trainer ends at a boundary. It may not have made a single step.
+        """Warn if the trainer ends without a step, because the run had finished earlier.
+
+        Call when it ends at a boundary.
 
         Raises:
-            Refused: It has made none, and the stored weights are another experiment's.
+            Refused: It has made no step, and the stored weights are another experiment's.
         """
         step = self._completed()
         job = self._data.job
@@ -272,7 +279,7 @@ class LoopState:
     def _resume_ddp(self, change: SplitChange | None) -> None:
         """Restore DDP's buckets, which decide the order of additions, and its next broadcast."""
         saved_buckets = self._saved.get("buckets", {})
-        if self.has_stages and change is not None:  # they may be another stage's
+        if self.has_stages and change is not None:  # the buckets may be another stage's
             saved_buckets = {}
         for key, order in self._data.buckets.items():
             order.start(saved_buckets.get(key))

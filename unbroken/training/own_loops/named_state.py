@@ -1,5 +1,7 @@
-"""Each rank's state that the discovery does not reach: that of DDP's communication hooks, and what
-the option `variables` names.
+"""Save and restore the values that the search for held state does not reach.
+
+These are the states of DDP's communication hooks, such as PowerSGD's residuals, and the values that
+the user names in the option `variables`, such as `trainer.memory_bank`.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _LAST_PART = re.compile(r"(.+)(?:\.(\w+)|\[(\d+|'[^'\\]*')\])")
 
 
 class _Place(NamedTuple):
-    """A value, and where another one can take its place."""
+    """A value, with the object and the key under which it can be replaced, if there are any."""
 
     value: Any
     holder: Any = None
@@ -44,9 +46,10 @@ class _Place(NamedTuple):
 
 
 class NamedState:
-    """Saves these values whole, at every snapshot.
+    """Saves one rank's hook states and named values whole, at every snapshot.
 
     Args:
+        names: The paths in the option `variables`.
         objects: Returns the discovered objects by path, at which the `names` begin.
     """
 
@@ -65,7 +68,10 @@ class NamedState:
         self._device = device
 
     def state(self, *, has_stepped: bool) -> dict[str, Any]:
-        """Return the contents by name. The first step may still create an attribute."""
+        """Return the encoded values by name.
+
+        A missing name is reported only if the loop `has_stepped`, because a step may create it.
+        """
         state = {}
         for name, place in self._places().items():
             if place.value is not ABSENT:
@@ -77,7 +83,10 @@ class NamedState:
         return state
 
     def restore(self, saved: Mapping[str, Any]) -> Finding | None:
-        """Call after all code that a restart repeats. Returns what is incomplete, if anything."""
+        """Put the values back, and return a finding if some are missing.
+
+        Call after all code that a restart repeats.
+        """
         places = self._places()
         lost = [
             name
@@ -86,7 +95,7 @@ class NamedState:
         ]
         if lost:
             return Finding.lost(f"{', '.join(lost)} could not be restored")
-        # These are live things, and values that the option no longer names.
+        # The parts that could not be saved, and the saved values that the option does not name.
         missing = [
             path
             for name, content in saved.items()
@@ -123,6 +132,7 @@ class NamedState:
 
     @functools.cached_property
     def _elsewhere(self) -> ObjectGraph:
+        """The models, optimizers and schedulers, which a value refers to instead of copying."""
         graph = ObjectGraph()
         parts = self._parts
         for key, model in chain(parts.models.items(), self._wrappers.items()):
@@ -143,7 +153,7 @@ def _moves_buckets_of_hook(ddp: DistributedDataParallel) -> bool:
 
 
 def _find(name: str, roots: Mapping[str, Any]) -> _Place:
-    """Follow a path from its first part, because training may have replaced the later ones."""
+    """Resolve a path such as `a.b[0]` from `a` on, because training may have replaced `b`."""
     parts = _LAST_PART.fullmatch(name)
     if parts is None:
         is_global = name not in roots and name in vars(sys.modules["__main__"])

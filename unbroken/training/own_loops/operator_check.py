@@ -1,5 +1,7 @@
-"""`verify` in an external loop, which cannot recompute a micro-batch: check the operators of evenly
-spaced steps instead.
+"""Carry out the option `verify` in a script's loop, to find a device that computes wrongly.
+
+Such a loop cannot be asked to recompute a micro-batch. Instead, evenly spaced steps run their heavy
+operators twice: with `verify=0.01`, every hundredth step does. `StepChecks` makes the calls.
 
 In `integrity`, `recomputation` and `known_answers` test the device, `suspicion` judges the results,
 and `IntegrityMonitor` acts on a finding.
@@ -31,8 +33,8 @@ class OperatorCheck:
     A checked step costs one more small collective.
 
     Args:
-        suspect_step: A step that is repeated because of a spike. Its devices get the known answers
-            even without a share.
+        suspect_step: A step that is repeated because of a spike, or 0. In that step, the devices
+            compute matrix products with known results, even if no share of the steps is checked.
     """
 
     def __init__(self, session: Session, suspect_step: int) -> None:
@@ -45,7 +47,7 @@ class OperatorCheck:
         self._seen = {"mm": torch.float32}
 
     def steer(self, verify_ppm: int) -> None:
-        """Check this share of the steps from now on, unless it is 0."""
+        """From now on, check this many of a million steps. 0 leaves the share as it is."""
         self._share = verify_ppm / 1e6 or self._share
 
     def begin(self, step: int) -> None:
@@ -71,7 +73,7 @@ class OperatorCheck:
         return self._is_due(step) and self._judge(step, is_last=False)
 
     def conclude(self, step: int) -> bool:
-        """Test the devices after the last step, and settle an open doubt.
+        """Test the devices after the last step, and judge the mismatches that are still open.
 
         Returns True if the run must roll back.
         """
@@ -80,6 +82,7 @@ class OperatorCheck:
     def _is_due(self, step: int) -> bool:
         if step == self._suspect_step:
             return self._context.config.verify is not None
+        # With a share of 0.25, the product reaches a new integer at steps 4, 8, 12 and so on.
         is_sampled = math.floor(step * self._share) > math.floor((step - 1) * self._share)
         return is_sampled or (bool(self._share) and step <= self._suspicion.until)
 

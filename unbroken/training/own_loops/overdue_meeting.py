@@ -1,7 +1,10 @@
 """Bring a meeting forward on all ranks, when the quiet steps before it have become slow.
 
-A collective could not do that: a rank that waits in one blocks a peer that is already in the next
-step's all-reduce. So the ranks use two keys in the store, and none waits for another.
+For example, 100 quiet steps were planned at 10 ms each, but the loader now takes a second for each.
+The journal and a stop request would wait for 100 s, so `StepQueue` asks for an earlier meeting.
+
+The ranks cannot agree on it in a collective: a rank that waits in one blocks a peer that is already
+in the next step's all-reduce. So they use two keys in the store, and none waits for another.
 
 1. An overdue rank raises `furthest` to each step that it finishes, and counts itself once.
 2. The last one to count itself seals `furthest`, by negating it.
@@ -23,7 +26,7 @@ class OverdueMeeting:
     """One rank's part in moving one meeting.
 
     Args:
-        store: That of the exchange, or None for a single rank.
+        store: The ranks' key-value store, or None for a single rank.
         last_meeting: The step of the meeting before, which names the keys.
     """
 

@@ -1,12 +1,17 @@
 """Apply the rules for NaN, spikes and divergence to a loop that belongs to the script or a
 framework.
 
-Such a loop has applied its update before the loss is known, and only a restart can rewind it. So
-the ranks record what to leave out, roll the run back, and exit. A non-finite loss may come from the
-gradient of an earlier step. Unless the state before the step is known to be finite, the next start
-therefore repeats the steps with a scan after each, and finds the first bad one. Without permission
-to skip it, that step fails like any other: the launcher repeats it, then moves its rank, and only
-then stops.
+`StepChecks` passes each step's loss here. Such a loop has applied its update before the loss is
+known, and only a restart can rewind it. So the ranks record which steps to leave out, roll the run
+back, and exit.
+
+A non-finite loss may come from the gradient of an earlier step. Unless the state before the step is
+known to be finite, the next start therefore repeats the steps, scans the state for NaN after each,
+and finds the first bad one. Without permission to skip it, that step fails like any other: the
+launcher repeats it, then moves its rank, and only then stops.
+
+In this module, a *poisoned* state has a NaN or an infinity, and `own_loss` returns this rank's loss
+instead of the mean over all ranks.
 """
 
 from __future__ import annotations
@@ -50,7 +55,7 @@ class OwnAnomalies:
 
     Args:
         abandon: Makes sure that nothing of the live state is saved any more.
-        is_state_guessed: See `OwnLoopData`.
+        is_state_guessed: The job runs under `--loops`, which has to guess what the state is.
     """
 
     def __init__(
@@ -67,7 +72,10 @@ class OwnAnomalies:
         self.is_watching = self._rules.watch != "off" and self._rules.nan != "ignore"
         self.spikes = SpikeWatch(session, is_state_guessed=is_state_guessed)
         self._unsaved_watch = Watch()
-        """Finds a divergence that is only reported. That must not change the state root."""
+        """The loss history for a divergence that is only reported.
+
+        It stays out of the checkpoints, because reporting must not change the state root.
+        """
 
     def judge(self, values: StepValues, own_loss: Callable[[], float]) -> None:
         """Check a step that has just been applied, before it is journalled.
@@ -80,11 +88,12 @@ class OwnAnomalies:
         is_finite = loss is None or math.isfinite(loss)
         try:
             if not is_finite:
-                # It leaves out such an update by itself.
+                # A GradScaler drops such an update by itself.
                 if self._context.live.state.parts.scaler is not None:
                     self.dropped(loss, own_loss)
                 elif self._skips_nan or (self._rules.nan == "skip" and find_poison(self._session)):
-                    # A batch without labels leaves the state finite.
+                    # Unless steps may be skipped, the state must be poisoned too: a batch without
+                    # labels has a NaN loss, but leaves the state finite.
                     self._leave_out(
                         step,
                         f"the loss is {loss}",
@@ -106,7 +115,7 @@ class OwnAnomalies:
         Otherwise `judge` must see them one by one.
         """
         rules = self._rules
-        # These keep a history in the checkpoints.
+        # These two rules keep a history in the checkpoints, and must see each step.
         has_own_rules = rules.spike is not None or rules.divergence == "rollback"
         are_finite = sum(map(abs, losses + norms)) < MAX_VALUE
         if has_own_rules or not are_finite:
@@ -122,7 +131,7 @@ class OwnAnomalies:
     def dropped(self, loss: float | None, own_loss: Callable[[], float]) -> None:
         """Check a step whose update a loss scaler or ZeRO has dropped.
 
-        Nothing else would notice a device that computes NaN there.
+        The state stays finite, so nothing else would notice a device that keeps computing NaN.
         """
         step = self._session.counters.step + 1
         if loss is None or math.isfinite(loss):
@@ -163,7 +172,7 @@ class OwnAnomalies:
     def poisoned(self) -> NoReturn:
         """Handle the agent's report that an earlier state was not finite.
 
-        A step's flags only say that some rank has heard it.
+        A step's flags only say that some rank has got a report, so the ranks share it first.
         """
         link = self._context.connections.link
         with as_step_lost("the run could not go back"):
@@ -175,7 +184,7 @@ class OwnAnomalies:
             self._leave_out(step, why, is_proven=False)
 
     def distrusted(self, first: int) -> NoReturn:
-        """Discard the steps from `first` on, as steering asks.
+        """Discard the steps from `first` on, because steering has asked for a rollback.
 
         If no checkpoint is that old, discard those since the newest snapshot.
         """
@@ -242,12 +251,16 @@ class OwnAnomalies:
     def restart_from(
         self, seen: int, at_most: int, reason: str, *, discards: bool = False
     ) -> NoReturn:
-        """Exit, so that a restart resumes from step `at_most` or earlier. See `roll_back`."""
+        """Exit, so that a restart resumes from step `at_most` or earlier.
+
+        `seen` is the step in which the problem has shown. `discards` means that the later steps
+        were wrong, so their repeats may differ.
+        """
         base = self._go_back(seen, at_most, reason, discards=discards)
-        # Or the launcher would take several rollbacks to one snapshot for a step that keeps
-        # failing.
+        # Without the step, the launcher would mistake several rollbacks to one snapshot for one
+        # step that keeps failing.
         tell(Blamed(seen))
-        # The launcher may end this process as soon as a peer exits.
+        # A barrier, because the launcher may end this process as soon as a peer exits.
         self._context.exchange.share(None, None)
         # With a cause, no traceback is printed.
         raise StepLost(
@@ -391,7 +404,8 @@ class Overflows:
     def is_lasting(self, iterations: int, usual: int | None) -> bool:
         """Return True once, on all ranks, when `MAX_DROPPED` updates have been dropped.
 
-        A step of the `usual` length costs no wait.
+        Each dropped update multiplies the scale by the backoff factor. Reading the scale waits for
+        the device, so it is not read until the step has had its `usual` number of iterations.
         """
         if self._scaler is None or self._scale is None or iterations < max(MAX_DROPPED, usual or 0):
             return False

@@ -1,4 +1,8 @@
-"""Describe a loop that belongs to the script or a framework: its data and its options."""
+"""Describe the data and the options of a loop that belongs to the script or a trainer.
+
+A `Session` expects a data source. Such a loop reads its data itself, so `OwnLoopData` stands in for
+one. It yields no batches, but collects what each rank saves for itself, such as its data position.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ class HeldRecord(Protocol):
 
 @dataclass
 class OwnLoopData:
-    """Describes the data of an external loop.
+    """The data source that an adapter passes to `OwnLoop`, which fills in most later fields.
 
     Attributes:
         given: JSON-serializable metadata, fixed when the run is created and compared at each start.
@@ -52,7 +56,8 @@ class OwnLoopData:
         inexact: Why the data cannot be reproduced exactly, or "".
         resplit: Converts a saved `rank_state` in place to another batch split. Returns the value
             for `SplitChange.converted`.
-        loader_change: See `TrainingSetup`.
+        loader_change: Given a saved `rank_state`, returns the loader's batch size and length then
+            and now, or None if they are equal. It is for a loader that `given` does not describe.
         mismatch: Returns the findings about this rank's data. Called after the steps of a resume.
     """
 
@@ -64,7 +69,7 @@ class OwnLoopData:
     loader_change: Callable[[Mapping[str, Any]], SplitChange | None] | None = None
     mismatch: Callable[[], list[Finding]] = list
     findings: ResumeFindings = dataclasses.field(default_factory=ResumeFindings)
-    """What is known against the resume."""
+    """The evidence that this resume is not exact."""
     is_resplit: bool = False
     """Whether the batch split has changed since the run was created.
 
@@ -81,7 +86,7 @@ class OwnLoopData:
     max_steps: int | None = None
     """The step at which the loop ends at the latest, as it counts them. It is only reported."""
     is_upgraded: bool = False
-    """See `upgrade`."""
+    """Whether release 0.1.0 has created the run, which continues under today's rules."""
     held: HeldRecord | None = None
     job: JobCheck | None = None
     pause: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -174,9 +179,9 @@ class OwnLoopData:
     def announce_batch(
         self, change: SplitChange | None, config: RunConfig, world_size: int
     ) -> None:
-        """Tell the user what has become of the global batch, and the launcher which sizes keep it.
+        """Tell the user whether the global batch has changed since the checkpoint.
 
-        Call on rank 0.
+        Also tell the launcher at which world sizes the job keeps that batch. Call on rank 0.
         """
         kept, keeps_batch = self.kept_batch, config.batch_scaling == "keep"
         sizes = kept.world_sizes(world_size) if kept is not None and keeps_batch else ()
@@ -212,7 +217,7 @@ def config_of(
                 "own gradients: remove it"
             )
     config = configure(lose_at_most, resume, Options(**options, reduce="ring"))
-    # A variable or unbroken.toml may set them for another script.
+    # The environment or unbroken.toml may set these options of `Run` for another script.
     config = dataclasses.replace(config, total_steps=None, units=None, grad_norm=None)
     if config.replay is not None:
         raise Refused(

@@ -1,6 +1,6 @@
-"""The driver for a loop that belongs to the script or a framework.
+"""Connect a training loop that belongs to the script or a trainer to a `Session`.
 
-`unbroken.follow` and the trainer integrations build on it.
+`unbroken.follow` and each trainer's `Adapter` make these calls, and are called *drivers* here:
 
     own_loop = OwnLoop("runs/gpt", parts=Parts(...), data=OwnLoopData({...}, per_step=8))
     own_loop.enter()                                 # the state is restored; resume at
@@ -93,7 +93,7 @@ class StepPhase(enum.Enum):
 
 
 class OwnLoop:
-    """One process's part in a run with an external loop.
+    """Restores, journals and snapshots one process's training loop, as its driver reports steps.
 
     All ranks make the same calls in the same order.
 
@@ -104,12 +104,12 @@ class OwnLoop:
     Args:
         parts: The live objects.
         data: The description of the loop's data.
-        wrapped: The modules that reduce gradients, if different from those in `parts`.
-        origin: The source of the initial state, if the loop loads one itself.
-        has_loaded: The loop has loaded it already.
+        wrapped: The wrappers that reduce gradients, such as DDP, if `parts` has the bare models.
+        origin: Describes the trainer's own checkpoint, if the loop starts from one.
+        has_loaded: The loop has loaded that checkpoint already.
         goes_on: The loop also takes over the data position of `start_from`.
         holds: Returns the objects in which a trainer keeps further state.
-        job: What tells this job from another one.
+        job: The data set and the settings, to notice a launch of another experiment in this folder.
 
     Attributes:
         is_resumed: A snapshot has been restored.
@@ -145,7 +145,7 @@ class OwnLoop:
         self._data = data
         data.origin = dict(origin or {})
 
-        # These look at the script's own values, so they come before the restore.
+        # These two calls read the values that the script has built, which the restore overwrites.
         with unchanging():
             self.state = LoopState(parts, data, config, COST_CLOCK, wrapped=wrapped, holds=holds)
             if job is not None:
@@ -167,7 +167,7 @@ class OwnLoop:
         self.restore_errors = RestoreErrors(directory, config.if_unprotected, data.findings)
         self._hooks.enter_context(parts_run_by(self.restore_errors))
         self._scaling = ExitStack()
-        """Stays in force if saving is turned off."""
+        """The hooks that scale the learning rate. Unlike `_hooks`, they outlast `_turn_off`."""
         driver = OwnLoopDriver(
             live=LiveState(self.state.training, data, self.state.device),
             data=data,
@@ -231,7 +231,7 @@ class OwnLoop:
         self._hooks.callback(self._first_results.watch, is_on=False)
 
     def _adopt_options(self, generation: Generation) -> int:
-        """Take over the settings of the run, which keeps those that it was created with."""
+        """Take over the run's stored options. Returns the bytes that we hold for gradients: 0."""
         self.state.adopt_options(generation.plan)
         return 0
 
@@ -248,14 +248,15 @@ class OwnLoop:
 
     @property
     def was_quiet(self) -> bool:
-        """Whether the last step was, so that `before_evaluation` would not keep it."""
+        """Whether the last step was quiet, so that `before_evaluation` would not protect it."""
         return bool(self.reports.quiet)
 
     @property
     def needs_state_digest(self) -> bool:
-        """Whether the step in progress should identify the state after it, beside its batches.
+        """Whether `--loops` should add a digest of the state to the step in progress.
 
-        A restart compares its first steps, so those after a snapshot and the repeated ones do.
+        A restart compares the steps that it repeats with the journal. So the step after a snapshot
+        and each repeated step get a digest, and other steps only if the checks' budget allows it.
         """
         session = self.session
         follows_snapshot = session.checkpointer.newest_step == self.completed
@@ -289,9 +290,9 @@ class OwnLoop:
         return self.state.hold(self._early_metrics.clear)
 
     def settle(self) -> None:
-        """Restore what the trainer holds.
+        """Restore the held state, such as the attributes of the trainer's callbacks.
 
-        Call once the start-up hooks have created it, unless `enter` comes next.
+        Call after start-up hooks such as `on_train_begin`, unless `enter` comes next.
         """
         # The launcher compares the job's files here, and may refuse to go on.
         with uncatchable(has_trained(), self.session.leave):
@@ -316,9 +317,9 @@ class OwnLoop:
     # A step
 
     def has_data(self, look_ahead: Callable[[], bool]) -> bool:
-        """Call a function that fetches the next step's data before the boundary.
+        """Return the result of `look_ahead`, which fetches the next batch before the boundary.
 
-        Its time counts for that step.
+        The time of the fetch counts for the next step.
         """
         heartbeat = self.session.heartbeat
         heartbeat.begin(self.completed + 1)
@@ -442,7 +443,7 @@ class OwnLoop:
             self._record(step)
 
     def _catch_up(self, *, judges: bool = True) -> None:
-        """Hold a meeting before its time, for an event that all ranks see."""
+        """Journal the quiet steps now, as before a save. All ranks must call it at one step."""
         if self.reports.quiet:
             with self.session.heartbeat.within(Phase.COLLECTIVE):
                 self.reports.catch_up(judges=judges)
@@ -457,7 +458,10 @@ class OwnLoop:
         self._first_results.watch(is_on=may_be_rescued)
 
     def _compare_with_interrupted_step(self) -> None:
-        """Only the first step after a restart has a collective."""
+        """Compare this step with what the ranks had computed of it before a failure.
+
+        Only the first step after a restart needs a collective for that.
+        """
         session = self.session
         own = self._first_results.finish(session.counters.step)
         if self._interrupted:
@@ -469,10 +473,10 @@ class OwnLoop:
 
     @guarded
     def before_evaluation(self) -> None:
-        """Keep the step just recorded, so that a failure before its boundary need not repeat it.
+        """Protect the step just recorded, so that a failure in its evaluation does not lose it.
 
-        Call at most once for each step. A quiet step is not kept: it is cheap to repeat, and one
-        rank alone may evaluate.
+        Call at most once for each step. A quiet step is not protected: it is cheap to repeat, and
+        one rank alone may evaluate.
         """
         if self.reports.quiet:
             self.session.heartbeat.has_paused = True
@@ -499,7 +503,7 @@ class OwnLoop:
             self._phase = StepPhase.AT_BOUNDARY
             return
         self._require_open()
-        self.pass_boundary()  # in case that it fails
+        self.pass_boundary()  # if the snapshot fails, this boundary is not tried again
         self._take_boundary(last=last)
 
     @guarded
@@ -511,7 +515,7 @@ class OwnLoop:
         # The last boundary reads the state for its checks, and then for its checkpoint.
         with unchanging() if last else nullcontext():
             self.checks.before_commit(last=last)
-            # Or the agent's pending reply would answer the next request.
+            # Defer interrupts, or the agent's pending reply would answer the next request.
             with Interrupt().waiting():
                 stop = METER.stall(lambda: self.session.boundary(self.reports.flags, last=last))
                 self._move_to(StepPhase.AT_BOUNDARY)
@@ -584,12 +588,12 @@ class OwnLoop:
             self.session.checkpointer.log(metrics)
 
     def once(self, key: str) -> bool:
-        """See `Run.once`."""
+        """Return True on rank 0 for the run's first call with this key, as `Run.once` does."""
         self._require_open()
         return self.session.context.once(key)
 
     def evaluating(self) -> AbstractContextManager[None]:
-        """See `Run.eval`."""
+        """Return a context in which an evaluation does not affect training, as `Run.eval` does."""
         last_boundary = self.completed - 1 if self._is_recorded else self.completed
         return self.session.evaluating(last_boundary)
 
@@ -630,7 +634,8 @@ class OwnLoop:
     @guarded
     def save_now(self) -> None:
         """Take a snapshot at once, because the loop has ended."""
-        # Where the ranks meet whose loops have ended without `break`.
+        # Inside `Join`, wait for the end of the block. The ranks whose loops have ended without
+        # `break` take their last boundary there too.
         if self.joins.defer(lambda: self.boundary(last=True)):
             return
         if self._can_save:
@@ -642,12 +647,18 @@ class OwnLoop:
                 self.session.heartbeat.mark(Phase.OUTSIDE)
 
     def pause(self, by: str) -> None:
-        """See `Adapter.pause`."""
+        """Record that the loop ends before the training is finished, as at a time limit.
+
+        `by` names the cause. Call before the last boundary, whose snapshot stores it.
+        """
         self.session.paused_by = by
         self._data.pause = {"by": by, "launch": launch_id()}
 
     def continues_pause(self) -> bool:
-        """See `Adapter.continues_pause`."""
+        """Return True if an earlier launch has called `pause`, and this launch should train on.
+
+        An automatic restart stays paused. Call on all ranks.
+        """
         own = None
         if pause := self.rank_state.get("pause"):
             own = pause["by"], reason_after(pause["launch"]) is not StartReason.RESTART

@@ -1,7 +1,7 @@
 """Combine what the ranks have kept of their quiet steps, with one collective for all of them.
 
-A step must get the same loss bits here as from `step_report`, because a restart may compute it
-again as a meeting, and compares the two.
+`StepQueue` does this at the next meeting. A step must get the same loss bits here as from
+`step_report`, because a restart may compute it again as a meeting, and compares the two.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class QuietStep(Struct):
         losses: A copy of its micro-batches' losses on the device.
         read_losses: Their sum, if they could not stay there. Without either, the loss is unknown.
         norm: Its gradient norm, as a float32 scalar on the device.
-        read: Returns the step's total, if its report has been sent after all.
+        read: Returns the total of all ranks. It is set only under `StepQueue.sends_each_step`.
     """
 
     losses: torch.Tensor | None
@@ -87,7 +87,7 @@ def gather_quiet_steps(exchange: Exchange, steps: Sequence[QuietStep]) -> list[S
     """Return the steps' totals in a small job. Call on all ranks, with the same number of steps."""
     losses, norms = read_values(steps)
     own = np.column_stack([list(map(sum, losses)), norms, _counts(steps, losses)])
-    # By quantity, step and rank.
+    # `table[quantity, step, rank]`, where the quantities are the loss, the norm and the counts.
     table = exchange.gather_rows(own.astype(np.float64), aside=True).T
     counts = table[2:].sum(axis=2).T.astype(np.int64).tolist()
     return _totals(counts, map(sum, table[0].tolist()), root_mean_squares(table[1].tolist()))

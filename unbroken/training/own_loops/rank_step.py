@@ -1,4 +1,4 @@
-"""What one rank of an external loop has computed in a step."""
+"""One rank's results of a step, which `OwnLoop` collects and `StepQueue` combines and journals."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ class RankStep(Struct):
         return sum(float(unit.loss) for unit in self.units if unit.loss is not None)
 
     def losses(self, device: torch.device) -> torch.Tensor | float | None:
-        """Return a copy of the losses that stays on the device if they can, and else their sum.
+        """Return the micro-batches' losses as a new vector on the device, which needs no wait.
 
-        Returns None unless all are known.
+        If that is not possible, as for Python floats, returns their sum. Returns None unless all
+        losses are known.
         """
         losses = [unit.loss for unit in self.units]
         unread = on_device(losses, device)

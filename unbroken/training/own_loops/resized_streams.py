@@ -1,5 +1,8 @@
-"""After a change of the batch split, keep the random streams equal on those ranks that the script
-has seeded equally.
+"""Keep equally seeded ranks' random generators equal when a resume has another batch split.
+
+For example, a job grows from 4 ranks to 8, and the new ranks have no saved generators. `LoopState`
+calls these functions after the restore. `seeded` has the generators' states after the script's
+set-up, which shows which ranks the script has seeded equally.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from unbroken.training.own_loops.batch_digest import content_digest
 def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:
     """Give rank 0's generators to the ranks that the script has seeded like it.
 
-    A sampler may draw the order for all from them.
+    A sampler may draw the data order from these generators, and all ranks need the same order.
     """
     host = HostRngState()
     seeds = exchange.share(content_digest(seeded["torch"]["cpu"]), str)
@@ -43,7 +46,7 @@ def reseed_like(
         streams.start_anew(generation, digests.index(digests[exchange.rank]))
         return streams.read()
 
-    # Each is a collective, and only some ranks may have touched a further GPU.
+    # Each `anew` is a collective, so leave out the further GPUs, which only some ranks may use.
     devices = sorted(seeded["torch"].keys() - {"gpus"})
     of_torch = {device: anew(seeded["torch"][device])["torch"][device] for device in devices}
     streams.write(

@@ -1,6 +1,9 @@
-"""Run the parts of an external loop's restore, and tell whose error ends the loop (I33).
+"""Tell whether an error comes from unbroken's restore or from the script (invariant I33).
 
-`core/restarts/step_down.py` describes what the launcher does with such a suspect.
+A restore consists of named *parts*, such as one callback's state or the loader's position. If the
+script fails right after a restart, at a step that an earlier start has passed, a part may be the
+cause. That part is reported to the launcher as the *suspect*, and a later start may do without it.
+`core/restarts/step_down.py` describes what the launcher does.
 """
 
 from __future__ import annotations
@@ -23,11 +26,11 @@ from unbroken.worker.stepped_down import step_downs
 
 
 class RestoreErrors:
-    """The `PartRunner` of one run in this process.
+    """Runs each part of a restore (as the `PartRunner`), and judges the error that ends the loop.
 
     Args:
         directory: The run folder.
-        if_unprotected: The run's option.
+        if_unprotected: The option of that name.
         findings: Hears of each part that has failed, or is left out.
 
     Attributes:
@@ -56,7 +59,7 @@ class RestoreErrors:
 
     def is_left_out(self, part: StepDown) -> bool:
         """Return True if this start does without the part."""
-        # A value that is not restored cannot equal the snapshot's.
+        # After a value was lost, a check that compares the state with the snapshot could only fail.
         return part in self._left_out or (part.level == "check" and self._has_lost_values)
 
     def run(self, part: StepDown, action: Callable[[], object]) -> bool:

@@ -1,4 +1,4 @@
-"""Let an attached loop train on without unbroken after a bug in one of its hooks (I23).
+"""Let an attached loop train on without unbroken after a bug in one of our hooks (invariant I23).
 
 The hooks contain collectives, so all ranks must stop calling them. The rank that meets the error
 says so in the store, and then drops our private process group. Its peers' next collective fails,
@@ -58,6 +58,7 @@ class Safeguard(OptionalPart):
             yield
 
     def _counts(self, error: Exception) -> bool:
+        """Return True if the error turns us off: it is our bug, or a peer has turned off."""
         if self._has_given_up() and not self.is_off:
             return False
         if isinstance(error.__cause__ if isinstance(error, StepLost) else error, ExchangeFailed):
@@ -86,7 +87,7 @@ class Safeguard(OptionalPart):
                 step()
         if must_stop:
             raise GaveUp(reason)
-        if session.stop.requested:  # no boundary will obey it
+        if session.stop.requested:  # no further boundary will act on the stop request
             signal.raise_signal(signal.Signals[session.stop.name])
 
 

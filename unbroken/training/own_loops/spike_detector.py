@@ -1,10 +1,11 @@
 """Find spikes in a loss or a gradient norm.
 
-`python -m bench.campaigns.spikes` scores the rule on recorded curves.
+`SpikeWatch` passes each step's values here, and acts on the result. A value is compared with the
+*level*, the median of the last few values, which follows a falling curve. The *noise* is a quantile
+of such differences. A noisy curve needs a wider margin even in units of its noise: it comes from
+small batches, in which one odd sample gives heavy tails.
 
-A value is compared with the median of the last few, which follows a falling curve. The noise is a
-quantile of such differences. A noisy curve needs a wider margin even in units of its noise: it
-comes from small batches, in which one odd sample gives heavy tails.
+`python -m bench.campaigns.spikes` scores the rule on recorded curves.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ SEVERE_FACTOR = 10.0
 class Rise(NamedTuple):
     """A value far above the `level` of the steps before it.
 
-    It `is_severe` at `SEVERE_FACTOR` times all that is usual in the window.
+    It `is_severe` above `SEVERE_FACTOR` times the second largest value in the window.
     """
 
     value: float
@@ -56,7 +57,7 @@ class Rise(NamedTuple):
 class Curve(Struct):
     """The recent history of one quantity.
 
-    Spikes enter it too, so that a lasting change of the level soon stops being one.
+    Spikes enter the history too, so that a lasting rise soon stops counting as a spike.
     """
 
     min_rise: float

@@ -1,6 +1,9 @@
 """Report the spikes of an external loop, and repeat a suspect step to tell the hardware from the
 data.
 
+For example, the loss jumps from 2 to 40 in step 900. The job goes back and computes that step
+again. The same loss points to the data, and a normal loss to a faulty device.
+
 A repeat is a rollback and a restart, so the first result is stored beside the health reports. The
 history of the detector is stored only then. It is in no checkpoint, because a run must have the
 same state root with and without the watch.
@@ -34,9 +37,9 @@ MAX_LOGGED = 5
 
 MIN_REPEAT_S = 60.0
 MAX_REPEAT_S = 3600.0
-"""A repeat counts with at least and at most this time.
+"""The budget for repeats is charged at least `MIN_REPEAT_S` and at most this time for each.
 
-A longer one has waited for something else, such as a queue.
+A longer repeat has waited for something else, such as a queue.
 """
 
 OVERDRAFT_S = 180.0
@@ -50,7 +53,7 @@ MIN_RESTARTS = 5
 MAX_VALUE = 3e38
 """Stands for an infinite norm, which JSON lacks.
 
-Finite gradients give one if their squares overflow.
+Even finite gradients have an infinite norm if their squares overflow.
 """
 
 
@@ -65,7 +68,7 @@ class StepValues(Struct, frozen=True):
     norm: float | None
 
     def has_batches_of(self, other: StepValues) -> bool:
-        """A quiet step has no digest."""
+        """Return True unless the digests differ. A quiet step has none, and matches any batches."""
         both = self.batches, other.batches
         return UNKNOWN_PART in both or self.batches == other.batches
 
@@ -85,9 +88,9 @@ class Suspect(Struct, frozen=True, kw_only=True):
     """The first result of a step that is being repeated.
 
     Attributes:
-        before: The step before it, which shows whether the replay is reproducible.
+        before: The values of the step before, which show whether the replay is reproducible.
         losses: The loss of each rank.
-        detector: As it was before the step.
+        detector: The detector as it was before the step.
     """
 
     spike: SpikeRecord
@@ -312,9 +315,9 @@ class SpikeWatch:
         self.report(spike)
 
     def _may_repeat(self) -> bool:
-        """Return True if our launcher would restart this rank, and that would change nothing.
+        """Return True if our launcher would restart this rank, and the resume would be exact.
 
-        A loop whose state is guessed, and a command without a rank, are restarted only on request.
+        Under `--loops`, or in a command without a rank, the user must also have set `watch`.
         """
         config = self._context.config
         if (
@@ -371,7 +374,7 @@ class SpikeWatch:
 
 
 def _storable(value: float | None) -> float | None:
-    """Leave NaN to its own rule."""
+    """Return a value that JSON can hold. NaN becomes None, because another rule handles it."""
     if value is None or -MAX_VALUE < value < MAX_VALUE:
         return value
     return None if math.isnan(value) else math.copysign(MAX_VALUE, value)

@@ -1,9 +1,11 @@
-"""The checks that observe an external loop's steps, in their order:
+"""Check the steps of a script's or trainer's loop for faulty devices, NaN and spikes.
 
-    before_forward    the gradient norm, then the operator check, begin to record
-    judge             the operator check, then the rules for NaN, spikes and divergence
-    after_step        the replicas' comparison, the agent's scan for NaN, steering's distrust
-    before_commit     the operator check, the replicas and a scan, all on the live state
+`OwnLoop` and its `StepQueue` call these methods, in this order:
+
+    before_forward   starts to record the gradient norm, and to recompute operators (`verify`)
+    judge            judges those operators, then applies the rules for NaN, spikes and divergence
+    after_step       acts on differing replicas, a NaN in a snapshot, or a requested rollback
+    before_commit    tests the devices, compares the replicas and scans the live state for NaN
 
 The hardware comes first each time, so that no data is dropped for a faulty device. A check that
 fails raises StepLost or GaveUp, because only a restart can rewind such a loop.
@@ -46,11 +48,11 @@ class StepChecks:
 
     Args:
         abandon: Makes sure that nothing of the live state is saved any more.
-        is_state_guessed: See `OwnLoopData`.
+        is_state_guessed: The job runs under `--loops`, which has to guess what the state is.
 
     Attributes:
         budget: Pays for the optional checks: our own gradient norm, and the digests of `--loops`.
-        may_check: Whether the step in progress gets them. It is equal on all ranks.
+        may_check: Whether the step in progress gets the optional checks. It is equal on all ranks.
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class StepChecks:
 
     @property
     def can_wait(self) -> bool:
-        """Whether the next steps may be judged after later ones have been computed."""
+        """Whether the next steps may be quiet, and so be judged only at the next meeting."""
         context = self._session.context
         is_careful = self._completed < context.bad_steps.nan_scan_until
         return not (self._is_norm_needed or is_careful or context.config.verify)
@@ -127,7 +129,7 @@ class StepChecks:
         if applied.status != "applied":
             self._anomalies.dropped(loss, own_loss)
             return
-        # The step includes an update that was dropped.
+        # With loss scaling, an infinite norm comes from a dropped update in this step: no spike.
         parts = self._live.state.parts
         has_overflowed = total.norm == math.inf and (parts.scaler is not None or parts.engines)
         norm = None if has_overflowed else total.norm
@@ -145,9 +147,9 @@ class StepChecks:
             self._anomalies.distrusted(flags.distrusted)
 
     def before_commit(self, *, last: bool) -> None:
-        """Check a state that the script will wait for.
+        """Check the live state before the last snapshot, or one that the script waits for.
 
-        Usually the next step's flags carry these results.
+        For any other snapshot, the next step's flags carry the results of these checks.
         """
         session = self._session
         is_final = last and session.can_store()
@@ -172,7 +174,7 @@ class StepChecks:
 
     @guarded
     def on_any_shard(self, found: bool) -> bool:
-        """Return True if any rank has found something in its part of the weights.
+        """Return True if `found` is true for any rank's shard, as when its weights have changed.
 
         Call on all ranks. Replicas need no collective.
         """

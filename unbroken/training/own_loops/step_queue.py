@@ -1,5 +1,6 @@
-"""The way of an external loop's steps into the journal: combine the ranks' reports, have the total
-judged, and count it.
+"""Journal the steps that `OwnLoop` has finished.
+
+For each step, the ranks' reports are combined, `StepChecks` judges the total, and it is counted.
 
     meeting | quiet | quiet | ... | meeting
 
@@ -38,7 +39,7 @@ from unbroken.training.snapshots.decision import num_quiet_steps, quiet_flags
 T = TypeVar("T")
 
 OVERDUE_S = 2 * MAX_QUIET_S
-"""So long after a meeting, the next is brought forward."""
+"""If quiet steps go on for this long after a meeting, the next meeting is brought forward."""
 
 
 class StepQueue:
@@ -47,12 +48,12 @@ class StepQueue:
     All ranks call `record`, `keep` and `catch_up` for the same steps.
 
     Attributes:
-        flags: Those of all ranks, for the last step's boundary.
+        flags: The combined flags of all ranks, which decide what the last step's boundary does.
         quiet: The quiet steps since the last meeting, oldest first.
         num_quiet: How many further steps are quiet, from the one in progress on. It is equal on all
             ranks.
-        sends_each_step: A quiet step sends its report too, and waits for nothing. A script that
-            holds the run needs that, because one rank alone may ask for `loss` or leave the loop.
+        sends_each_step: A quiet step sends its report too, and waits for nothing. A script with
+            `Controls` needs that, because one rank alone may ask for `loss` or leave the loop.
     """
 
     def __init__(self, session: Session, state: LoopState, checks: StepChecks) -> None:
@@ -152,7 +153,10 @@ class StepQueue:
             self.num_quiet = num_quiet_steps(total.flags)
 
     def _count_quiet(self, steps: list[Applied]) -> None:
-        """Count and journal the oldest quiet steps. A step's metrics must follow it at once."""
+        """Count and journal the oldest quiet steps.
+
+        A step's metrics must follow it at once, so the steps go in batches that end at such a step.
+        """
         session = self._session
         kept = self.quiet[: len(steps)]
         ends = [number for number, step in enumerate(kept, 1) if step.metrics]
@@ -218,5 +222,8 @@ class StepQueue:
 
 @unmetered
 def _wait_for(read: Callable[[], T]) -> T:
-    """A device's driver spins while the host waits, which the script would do soon anyway."""
+    """Wait for the device without charging our budget, because the script would soon wait too.
+
+    The meter would count the CPU time in which the device's driver spins.
+    """
     return read()

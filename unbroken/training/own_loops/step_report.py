@@ -1,8 +1,9 @@
-"""Combine what the ranks of an external loop report about a step.
+"""Combine the ranks' losses, batch digests and flags of one step. `StepQueue` does so at a meeting.
 
 A small job gathers the reports, so that its journal lists every micro-batch. A large job adds them
 up in one all-reduce of a fixed size. All summands are integers, so the result does not depend on
-the order in which the backend adds them.
+the order in which the backend adds them. For that, a loss is scaled to one very long integer, which
+is sent as *limbs*: its digits in base 2**32.
 
 The losses and the gradient norm are written into the message on the device. Sending it therefore
 waits for nothing. The sender gets a function that waits for the device once, and reads the result.
@@ -43,7 +44,7 @@ _NORM_SCALES = tuple(2.0**power for power in range(42, -70, -7))
 _NORM_LIMIT = 1 << 42
 """A squared norm is sent as an integer at each of these scales, cut off at the limit.
 
-The finest sum below the limit is read.
+The result is read at the largest scale whose sum stays below the limit.
 """
 
 _DIGEST_LIMBS = 4
@@ -64,9 +65,9 @@ class StepReport(Struct, frozen=True, array_like=True):
 
 
 class StepTotal(Struct, frozen=True):
-    """The reports of all ranks.
+    """The combined reports of all ranks for one step.
 
-    `num_losses` of them had a loss, and a flag is set if any rank has set it.
+    `num_losses` ranks had a loss, and a flag is set if any rank has set it.
 
     `norm` is the root mean square of the ranks' gradient norms, or None if that is 0, NaN or
     unknown.
@@ -124,11 +125,11 @@ class ReportGatherer:
         *,
         is_read_later: bool = False,
     ) -> Callable[[], StepTotal]:
-        """Call on all ranks.
+        """Send this rank's report, and return a function that reads the total. Call on all ranks.
 
         Args:
             losses: A float32 vector on the device, whose sum stands for `report.loss`.
-            norm: A scalar there.
+            norm: This rank's gradient norm, as a scalar on the device.
             is_read_later: One rank alone may read the result, so the rows cannot grow. A report
                 that does not fit goes without its digests.
         """
@@ -284,7 +285,7 @@ def _read_alone(
 ) -> tuple[StepReport, float]:
     """Read a single rank's values with at most one wait.
 
-    A step that reports no loss has none, and gets none for its norm.
+    A step that reports no loss needs no wait, so its norm is not read from a device either.
     """
     if losses is None:
         return report, float(norm) if norm is not None and (norm.is_cpu or report.loss) else 0.0
@@ -325,7 +326,7 @@ def _with_losses(report: StepReport, losses: Sequence[float]) -> StepReport:
 
 
 def _sealed(row: torch.Tensor) -> torch.Tensor:
-    """Set the last word so that the row adds up to -1."""
+    """Make the last word a checksum, with which the row adds up to -1. `_read` checks that."""
     row[-1] = ~row.sum()
     return row
 

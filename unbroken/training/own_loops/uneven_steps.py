@@ -1,6 +1,8 @@
 """The collectives with which the ranks agree on their steps inside PyTorch's `Join`.
 
-`joins` tells a loop where it is in such a block.
+In a `with Join(...)` block, rank 0 may have 10 batches and rank 1 may have 12. Rank 1 then keeps
+its last two steps here, and both ranks journal them when the block ends. `joins.py` tells `OwnLoop`
+where it is in such a block.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ class UnevenSteps:
         return all(self._session.exchange.share(goes_on, bool))
 
     def meet(self, *, has_gradients: bool, has_boundary: bool) -> BlockEnd:
-        """Call on all ranks at the end of a block."""
+        """Agree on the steps to record and the saves. Call on all ranks at the end of a block."""
         checkpointer = self._session.checkpointer
         steps = self.steps
         self.steps = []
@@ -66,7 +68,7 @@ class UnevenSteps:
         # A rank without data has not stepped its optimizer, so the replicas differ from now on.
         if steps:
             checkpointer.integrity.expect_differences()
-        for request in filter(None, requests):  # nor has it run the code that asked for a save
+        for request in filter(None, requests):  # a rank without data has missed these requests
             checkpointer.request(request)
 
         # No snapshot holds gradients, so the boundary is lost if any rank has begun to accumulate.

@@ -1,4 +1,4 @@
-"""Tell whether an iteration of a script's own loop has updated the weights.
+"""Tell `follow` whether an iteration has updated the weights, or only accumulated gradients.
 
 Usually a hook on `optimizer.step()` says so. A replayed CUDA graph or a hand-written update fires
 no hook, and a graph does not even advance the tensors' version counters. So when an update is due
@@ -18,8 +18,8 @@ from unbroken.state import sharded
 from unbroken.training.optimizer_hooks import after_each_step
 
 SAMPLED_TENSORS = 8
-"""The largest ones, because small ones, such as a norm's weights in bfloat16, may not change for
-many steps.
+"""This many of the largest parameters are sampled. Small ones, such as a norm's weights in
+bfloat16, may not change for many steps.
 """
 
 SAMPLED_PER_DIMENSION = 16
@@ -31,8 +31,8 @@ class Updates:
     An ordinary step costs a few small copies on the device, and no wait.
 
     Attributes:
-        interval: The iterations that the last `optimizer.step()` took. The weights are not sampled
-            earlier, while gradients accumulate.
+        interval: The number of iterations that led to the last `optimizer.step()`. The weights are
+            not sampled earlier in a step, while gradients accumulate.
     """
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class Updates:
     def begin_iteration(self, *, is_declared: bool) -> None:
         """Sample the weights if this iteration should update them.
 
-        `is_declared`: the script says itself when it has.
+        With `is_declared`, the script reports its updates itself, so no sample is needed.
         """
         self._iterations += 1
         if self._iterations < self.interval or is_declared:

@@ -130,7 +130,7 @@ class HeldState:
 
     @property
     def lacks_loss(self) -> LacksLoss | None:
-        """Finds a checkpoint from before the restored one's unsaved data, if that has any."""
+        """If the restored snapshot lacks training state, a test for older ones that are whole."""
         return _is_whole if self._record.lost_data else None
 
     def objects(self) -> dict[str, Any]:
@@ -358,7 +358,7 @@ class HeldState:
         differing = [*restorer.differing, *audited.lost]
         # After a resize, the record describes another rank's share.
         lost = [*self._record.lost_data, *(() if self._is_resharded else differing)]
-        # With a divider, even a running loss is stored for each rank.
+        # If an engine such as Megatron divides the model, even a running loss is stored per rank.
         if self._is_resharded and self._parts.divider is None:
             lost += sorted(self._stored.per_rank)
         if lost := [path for path in lost if not self._variables.leaves(path)]:

@@ -1,1 +1,4 @@
-"""Tell whether the job that opens a run is the one that created it (I24). Start at `job`."""
+"""Tell whether a launch has the initial weights and the data that its run was created with.
+
+A user may point another experiment at an old run folder by mistake (invariant I24). Start at `job`.
+"""

@@ -1,6 +1,7 @@
-"""Read a data set's rows where they are stored.
+"""Read and hash a data set's rows, so that `data.py` can compare them with an earlier launch's.
 
-Its `__getitem__` is never called, because that may draw random numbers or open files.
+The rows are read from the *columns* that store them: `TensorDataset(x, y)` has the columns `x` and
+`y`. The data set's `__getitem__` is never called, because it may draw random numbers or open files.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _INTEGERS = {int, bool}
 
 
 class Column(NamedTuple):
-    """`row` returns one value, and `rows` all of them."""
+    """One field of all rows, such as the labels. `row(i)` returns one value, and `rows()` all."""
 
     name: str
     length: int
@@ -69,8 +70,8 @@ def is_table(data: Any) -> bool:
 def row_hash(value: Any, *, is_whole: bool = False) -> tuple[int, bool]:
     """Return a row's hash, and whether it has floats.
 
-    Those are hashed coarsely, because other hardware may compute other last bits. Only four of
-    each array count, unless the hash `is_whole`.
+    Floats are hashed coarsely, because other hardware may compute other last bits. Only four floats
+    of each array count, unless the hash `is_whole`.
     """
     parts: list[Any] = []
     has_floats = _add(value, parts, 0, is_whole)
@@ -78,7 +79,7 @@ def row_hash(value: Any, *, is_whole: bool = False) -> tuple[int, bool]:
 
 
 def exact_hash(value: Any) -> int:
-    """Hash all bits of a row's first numbers."""
+    """Hash a sample of a row's floats with all their bits, which `row_hash` rounds away."""
     if isinstance(value, Mapping):
         value = [value[key] for key in sorted(value, key=str)]
     if type(value) in (list, tuple):
@@ -161,7 +162,7 @@ def _arrow_column(name: str, array: Any) -> Column:
 
 def _add(value: Any, parts: list[Any], depth: int, is_whole: bool) -> bool:
     """Append the bytes of a value. Returns True if it has floats."""
-    if isinstance(value, str):  # a job may stage its files in a folder of its own
+    if isinstance(value, str):  # of a path, only the name counts: a job may stage its files
         is_path = os.sep in value and value == "".join(value.split())
         parts.append((os.path.basename(value) if is_path else value).encode(errors="replace"))
     elif isinstance(value, float) or (

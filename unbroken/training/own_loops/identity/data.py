@@ -1,7 +1,10 @@
 """Compare a script's training data with the data that it had when the run was created.
 
+At each start, `JobCheck` makes a *sketch* of the data: a few hashes for each column, such as the
+texts or the labels. A *selection* is the list of indices of a `Subset`, a shuffle or a split.
+
 Other rows at the sampled positions alone prove nothing, because a script may shuffle or split its
-data without a seed.
+data without a seed. So the earlier samples are also looked for among all rows.
 """
 
 from __future__ import annotations
@@ -40,15 +43,24 @@ _MASK = (1 << 32) - 1
 _NO_INDICES = row_hash([])[0] & _MASK
 
 Verdict = Literal["same", "shuffled", "resplit", "unclear", "replaced", "edited", "amended"]
-""""amended" data has lost or gained rows, and kept the others."""
+"""How the data compares with the first start's, if it is not the "same":
+
+    shuffled   the same rows in another order
+    resplit    partly the same rows, as from another random split
+    unclear    other rows, which the script may have drawn without a seed
+    replaced   other data
+    edited     a few rows have other values
+    amended    rows were removed or added, and the others kept
+"""
 
 
 class ColumnSketch(msgspec.Struct, array_like=True):
-    """`samples` are the hashes of evenly spaced rows, and `total` is the sum of all hashes, if all
-    rows were read.
+    """The stored hashes of one column.
 
-    Floats are hashed coarsely there. `exact` has the hashes of the same samples with all their
-    bits.
+    Attributes:
+        samples: The hashes of evenly spaced rows. Floats are hashed coarsely.
+        total: The sum of all rows' hashes, or None if there was no time to read them all.
+        exact: The hashes of the same samples with all bits of their floats.
     """
 
     length: int
@@ -59,10 +71,13 @@ class ColumnSketch(msgspec.Struct, array_like=True):
 
 
 class WholeHashes(msgspec.Struct, array_like=True):
-    """`floats` has each column's `total` with all floats of a row, if there was time for that.
+    """Hashes that cover more of the data than the rest of a `Sketch` does.
 
-    `indices` covers up to `MAX_INDICES` of each selection. `selected` covers all, in any order.
-    `sampled` has evenly spaced indices of the outermost selection, and `num_selected` counts all.
+    Attributes:
+        floats: Each column's `total` with all floats of a row, if there was time for that.
+        indices: A hash of up to `MAX_INDICES` of each selection, in their order.
+        selected: A hash of all selected indices, in any order.
+        sampled, num_selected: Evenly spaced indices of the outermost selection, and its length.
     """
 
     floats: dict[str, int]
@@ -73,12 +88,13 @@ class WholeHashes(msgspec.Struct, array_like=True):
 
 
 class Sketch(msgspec.Struct, array_like=True):
-    """`selected_from` describes a source with another number of rows, which the data is a selection
-    or a repacking of.
+    """What a run stores about its training data.
 
-    `indices` is a hash of the first indices of each `Subset`, shuffle or split.
-
-    `whole` is missing in a run that was created before it was added.
+    Attributes:
+        selected_from: Describes a source with another number of rows, which the data is a selection
+            or a repacking of.
+        indices: A hash of the first indices of each selection.
+        whole: None in a run of an older release.
     """
 
     columns: dict[str, ColumnSketch] = {}
@@ -242,8 +258,9 @@ class DataSketcher:
 def _differs(
     before: ColumnSketch, now: ColumnSketch, kept: float, *, has_other_floats: bool
 ) -> bool:
-    # Other hardware changes the last bits of most rows, and a few then round the other way. An edit
-    # leaves the others as they were.
+    """Return True if a column has changed. `kept` is the share of its samples that are equal."""
+    # Other hardware changes the last bits of most rows, and a few then get another coarse hash. An
+    # edit leaves all bits of the unedited rows as they were.
     may_round = before.has_floats and _share_equal(before.exact, now.exact) < kept
     if may_round:
         return kept < 0.25
@@ -256,6 +273,7 @@ def _sampled_positions(length: int) -> list[int]:
 
 
 def _is_key(column: ColumnSketch) -> bool:
+    """Return True if most values are distinct, so that they identify rows, unlike labels."""
     return len(set(column.samples)) >= 0.75 * len(column.samples)
 
 

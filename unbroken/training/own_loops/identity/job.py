@@ -45,7 +45,8 @@ class Job(NamedTuple):
         dataset: The training data, or None.
         data_name: A name that selects the data, if the framework has one.
         model_source: Where the model was loaded from, if it says so.
-        may_refuse: See `same_training.rule.Start`.
+        may_refuse: False if the script may open a run only to read it, or train a finished run
+            further on other data, as under `follow`.
         hyperparameters: Returns the settings that a restore leaves to the script.
     """
 
@@ -147,12 +148,12 @@ class JobCheck:
         Args:
             stored: `stored` of the run, or nothing if an earlier version has created it.
             step: The restored step.
-            change: Its batch split, and today's.
+            change: The batch split of that step, and the present one.
             exchange: All ranks.
         """
         if self._has_compared:  # a rollback
             return []
-        # A spare's launcher has not opened the run yet.
+        # A spare's launcher has not opened the run yet, so its ranks may not know of the restart.
         self._is_restart = any(exchange.share(self._is_restart, bool))
         differences: list[Difference] = []
         of_data: data.Verdict = "same"
@@ -251,7 +252,10 @@ def _other_length(change: SplitChange, kind: Kind) -> Difference:
 
 
 def _digest_of(stored: bytes, *, with_totals: bool) -> str:
-    """Launch records hold it, so it leaves out the hashes that earlier releases lack."""
+    """Hash an encoded `Identity`.
+
+    Launch records store this digest, so it leaves out the hashes that earlier releases lack.
+    """
     identity = msgspec.msgpack.decode(stored)
     del identity["rows"][data.Sketch.__struct_fields__.index("whole")]
     for column in () if with_totals else identity["rows"][0].values():

@@ -1,8 +1,9 @@
 """Compare the weights that a script starts with against those that it started with when the run was
 created.
 
-Other values alone prove nothing. An unseeded script draws new ones at each start, and one that
-resumes by itself loads its own checkpoint.
+`JobCheck` uses this to notice, for example, a fine-tuning of another base model in an old folder.
+Other values alone prove nothing. An unseeded script draws new weights at each start (the verdict is
+"drawn again"), and a script that resumes by itself loads its own checkpoint (it is "same").
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ Unrelated changes give about 0.03.
 """
 
 Sketch = dict[str, bytes]
-"""Samples as float32, by the pointer and the box of their tensor.
+"""Samples as float32, by the pointer and the shape of their tensor or shard.
 
 Shards of another mesh therefore have other keys.
 """
@@ -102,6 +103,7 @@ def judge_weights(
         )
 
     old, new = pooled(before), pooled(after)
+    # Two draws from one distribution are uncorrelated, and have about the same spread.
     is_related = len(old) >= NUM_SAMPLES and _cosine(old, new) > 0.6
     is_rescaled = 2 * sum(_is_rescaled(before[name], after[name]) for name in changed) > len(
         changed
