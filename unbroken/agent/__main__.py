@@ -1,6 +1,8 @@
 """Run a node agent: `python -m unbroken.agent DIR [LINEAGE [FIRST_RANK]]`.
 
-Workers start it, or claim a `warm` one.
+FIRST_RANK is the node's lowest rank. With 0 the agent is the coordinator, otherwise a follower. The
+first worker that finds no agent starts this process, or claims one that was started ahead of time
+with `--warm` (`warm.py`).
 """
 
 from __future__ import annotations
@@ -60,8 +62,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     ignore_write_errors("stderr")
     say(f"process {os.getpid()} serves {directory}, lineage {lineage}")
     folder = RunFolder(directory, clock, SystemNonces(), lineage)
-    # A checkpoint makes thousands of objects, and each full collection would walk all modules
-    # again.
+    # A checkpoint allocates thousands of objects, which triggers full garbage collections. Without
+    # the freeze, each would scan the objects of all imported modules again.
     gc.freeze()
     agent: NodeAgent
     if first_rank == 0:

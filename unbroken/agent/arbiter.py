@@ -1,4 +1,9 @@
-"""Handle failed steps: collect the workers' retry votes, send them the verdict and journal it."""
+"""Decide in the coordinator whether the workers retry a failed step without a restart.
+
+For example, a collective of `Run` fails at step 40. Each rank that has not applied the update votes
+with a `Refuse` message. `retry_votes.py` counts the votes. This module sends the verdict to the
+voters, and journals it.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +16,9 @@ from unbroken.core.ports import Clock
 from unbroken.core.protocol import messages as m
 
 MAX_EVENTS_PER_ATTEMPT = 16
-"""Each rank that votes after a denial gets a decision of its own.
+"""Limit on the decisions that are journalled for one attempt at a step.
 
-Only the first few are journaled.
+Each rank that votes after the retry was denied gets a decision of its own.
 """
 
 
@@ -31,7 +36,7 @@ class _Members:
 class RetryArbiter:
     """Decides whether the workers retry a failed step in place, and tells them.
 
-    Whether a message is of the generation in progress is for the caller to check.
+    The caller must check that each message belongs to the current generation.
     """
 
     def __init__(

@@ -47,9 +47,10 @@ class _Task:
 
 
 class BackgroundTasks:
-    """Runs one task at a time.
+    """Runs the slow work behind rank 0's requests during a start, one task at a time.
 
-    A request that arrives meanwhile, from a restarted rank 0, starts when that task ends.
+    `StartHandler` calls `ask`, and the coordinator's event loop calls `turn`. If a restarted rank 0
+    sends a request while a task runs, the new task starts when the running one ends.
     """
 
     def __init__(self, server: Server, clock: Clock, refusal: Refusal) -> None:

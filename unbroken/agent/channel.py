@@ -215,9 +215,10 @@ def _descriptors(beside: Sequence[tuple[int, int, bytes]]) -> list[int]:
 
 
 def listen(path: str) -> socket.socket:
-    """A listening socket at `path`, non-blocking.
+    """Return a non-blocking socket that listens at `path`.
 
-    A socket left there by a dead agent is replaced: hold the agent's lock.
+    This replaces a socket that a dead agent has left there, so the caller must hold the
+    `AgentLock`.
     """
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
@@ -258,13 +259,14 @@ def connect(
     first_rank: int = 0,
     reply_s: float = REPLY_TIMEOUT_S,
 ) -> Channel:
-    """Reach the agent of a lineage of a run folder; with `start`, start one if none answers and
-    wait up to CONNECT_TIMEOUT_S for it.
+    """Connect to the agent of a lineage of a run folder.
 
-    The agent has greeted us when this returns: the kernel also connects to one that is just dying.
-    One that runs already may be busy, and gets `reply_s` for that if this is longer.
-    ConnectionError without an agent: at once without `start`, else with the agent's log path and
-    its last lines.
+    With `start`, start an agent if none answers, and wait up to CONNECT_TIMEOUT_S for it. The call
+    returns only after the agent's greeting, because the kernel also accepts connections for a dying
+    agent. A running agent may be busy, so it gets `reply_s` to greet if that is longer.
+
+    Raises ConnectionError if there is no agent: at once without `start`, and otherwise with the
+    path and the last lines of the agent's log.
     """
     path = address(directory, lineage, first_rank)
     channel = _dial(path, max(reply_s, CONNECT_TIMEOUT_S))
@@ -350,8 +352,8 @@ def _start(
 
 
 def agent_environment() -> dict[str, str]:
-    """The environment of the agent: ours without what belongs to a rank, and with this very package
-    on its path.
+    """Return the environment for an agent: this process's, without the variables of a rank, and
+    with this installation of unbroken first on PYTHONPATH.
 
     PYTHONSAFEPATH keeps files in the working directory from standing in for modules. NumPy's BLAS
     gets no threads of its own: they would not yield to training.
@@ -368,7 +370,8 @@ def agent_environment() -> dict[str, str]:
     env |= {
         name: os.path.abspath(env[name])
         for name in _PATH_VARIABLES
-        # The others may hold something else. That folder may be still to be made.
+        # A value that names no existing file may not be a path at all. The local disk's folder is
+        # the exception, because it may be created later.
         if os.path.exists(env.get(name, "")) or (name == "UNBROKEN_LOCAL_DISK" and env.get(name))
     }
     env |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")

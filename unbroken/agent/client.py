@@ -1,5 +1,8 @@
-"""A connection to a node agent: requests with one reply each, and asynchronous notifications, which
-only a worker takes in, apart from the news of the copy.
+"""The client side of a connection to a node agent, for workers, launchers and observers.
+
+A request gets one reply. The agent also sends notifications at any time, such as `Committed` for a
+checkpoint. Only a worker's client records those. Every client logs the notes that say whether
+copying to `copy_to` is failing.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ M = TypeVar("M")
 
 VERDICT_POLL_S = 0.01
 ENDING_S = 0.05
-"""An agent that does not answer any more ends within milliseconds."""
+"""The pause before replacing an agent that has hung up. Its process ends within milliseconds."""
 
 STATUS_TIMEOUT_S = 5.0
 AGENT_ERRORS = (OSError, ValueError, errors.UnbrokenError)
@@ -60,7 +63,7 @@ class AgentLost(errors.UnbrokenError):
 
 
 def as_exception(error: Error) -> Exception:
-    """Return the agent's refusal as the class that it names."""
+    """Convert the agent's `Error` message to an exception of the class that it names."""
     kind = getattr(errors, error.kind, None)
     if kind is errors.Damaged:
         path, _, reason = error.text.partition(": ")
@@ -137,9 +140,17 @@ class Patience:
 
 
 class AgentClient:
-    """One connection, owned by the training thread. Other threads may only `send`.
+    """A connection to the node's agent, which also records the outcomes of the checkpoints.
+
+    The training thread owns it. Other threads may only call `send`.
 
     Attributes:
+        committed: The newest checkpoint that the agent has reported as durable.
+        failures: The checkpoints that could not be saved.
+        superseded: The checkpoints that a newer one replaced before they were written.
+        poison: The error about the earliest snapshot with NaN or infinities, that of
+            `poisoned_step`.
+        fenced: The error that says that another writer has taken the run over, or "".
         lost: Why the agent is unavailable, or None.
         is_silent: The agent is connected but does not answer.
         is_aloud: This rank logs long waits.
@@ -156,6 +167,7 @@ class AgentClient:
         self._retaken_step = -1
         self.poison = ""
         self.poisoned_step = 0
+        # The newest committed step: of milestones under True, and of all checkpoints under False.
         self._newest: dict[bool, int] = {}
         self._refusal = ""
         self.lost: str | None = None
@@ -247,9 +259,10 @@ class AgentClient:
             self._note(message)
 
     def retry(self, refuse: Refuse, why: Exception, is_moot: Callable[[], bool] = bool) -> Verdict:
-        """Return the verdict that lets a failed step be retried in place.
+        """Vote to retry a failed step in place, and return the verdict if it allows that.
 
-        Raises StepLost if it is denied, or once `is_moot()`.
+        Raises StepLost if the retry is denied, if no verdict arrives, or once `is_moot()` returns
+        True. The default, `bool`, always returns False.
         """
         verdict, end_s = None, self._clock.monotonic() + REPLY_TIMEOUT_S
         try:
@@ -350,7 +363,7 @@ class AgentClient:
             self._note(message)
 
     def write_again(self, step: int, timeout_s: float, *, milestone: bool) -> None:
-        """Like `wait_for_step`, but a write that has met an outage is tried again meanwhile."""
+        """Like `wait_for_step`, but have the agent retry a write that failed in an outage."""
         last = (step, milestone)
         if self.lost is None and self.has_met_outage(*last):
             self.failures = [one for one in self.failures if (one.step, one.milestone) != last]
@@ -374,7 +387,7 @@ class AgentClient:
         )
 
     def refused(self, error: Exception) -> None:
-        """The agent has refused what this rank sent."""
+        """Record that the agent has rejected a message of this rank, for `wait_for_step`."""
         self._refusal = errors.describe(error)
 
     def give_up(self) -> None:
@@ -399,8 +412,8 @@ class AgentClient:
         )
 
     def settle(self, last: tuple[int, bool] | None, timeout_s: float, *, aloud: bool) -> None:
-        """At the end of a run: wait for its last snapshot, (step, milestone), then say what was not
-        saved.
+        """Wait at the end of a run for its `last` snapshot, given as (step, milestone), and report
+        the checkpoints that were not saved.
 
         It only warns. The caller decides whether the job can do without the checkpoint.
         """
@@ -415,7 +428,7 @@ class AgentClient:
                 "came before they were written: raise UNBROKEN_LOSE_AT_MOST to take fewer"
             )
         if self.failures and aloud:
-            # One may have been tried more than once.
+            # A step can appear twice, because a failed write may have been tried again.
             failed = list(dict.fromkeys(failure.step for failure in self.failures))
             steps = abbreviate(failed, MAX_STEPS_NAMED)
             logger.warning(
@@ -483,7 +496,7 @@ class AgentClient:
                 and self.compares_replicas
                 and sum(one.diverged for one in self.failures) == 1
             ):
-                return  # likewise. A second one shows that no rollback has followed
+                return  # the rollback reports it. A second one shows that no rollback has followed
             warnings.warn(
                 f"checkpoint of step {message.step} not saved, training continues: {message.text}",
                 SaveWarning,
@@ -513,7 +526,8 @@ class AgentClient:
 def ask_agent(
     run: tuple[str, str, int] | None, notes: Sequence[Note] = (), *, takes_news: bool = False
 ) -> StatusReply | None:
-    """Deliver `notes` to the agent of a folder, lineage and first rank.
+    """Connect to an agent as an observer, deliver `notes`, and ask for its status. `run` is the
+    agent's (folder, lineage, first rank).
 
     Returns its status, or None if none answers.
 

@@ -1,4 +1,8 @@
-"""The coordinator's view of the memory snapshots on all nodes."""
+"""The coordinator's view of the memory snapshots on all nodes.
+
+`SnapshotRegistry` asks it which snapshots are complete. For example, step 90 on three nodes is
+complete if nodes 0 and 1 have their parts, and node 1 also has a peer copy of the lost node 2's.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ LOCAL = ""
 
 
 class _Choice(NamedTuple):
-    """The parts that make up a snapshot, and what they were chosen from."""
+    """The cached parts that make up a snapshot, and the inputs from which they were chosen."""
 
     parts: dict[SnapshotPart, str]
     has_copy: bool
@@ -60,7 +64,7 @@ class ClusterTable(SlotTable):
         self._copied: SnapshotId | None = None
         self.inventories = Inventories()
         self._choices: dict[SnapshotId, _Choice] = {}
-        # Followers keep these until the next generation opens.
+        # Snapshots that were dropped here. The followers keep them until the next generation opens.
         self._given_up: set[SnapshotId] = set()
         self._clocks: dict[bool, list[ClockEntry]] = {}
         self._clocks_of: object = None
@@ -90,7 +94,8 @@ class ClusterTable(SlotTable):
         }
         found = [cut for cut in partial if self.parts(cut)]
 
-        # In a rescue, other nodes may have stood in for all ranks of this one.
+        # This node may have no slot of a complete snapshot: in a rescue, other nodes may have
+        # written the snapshots of all its ranks. Such a cut has no local slots, hence `cut(())`.
         self._given_up &= self.inventories.snapshots.keys()
         for snapshot, choice in self._choices.items():
             is_remote = snapshot not in own and snapshot not in self._given_up
@@ -128,8 +133,8 @@ class ClusterTable(SlotTable):
         return len(choice.parts) > 1 and not is_done and not choice.has_copy
 
     def clock(self, *, of_copies: bool = False) -> list[ClockEntry]:
-        """Return the generation and step of each rank's newest snapshot, or of its newest copy on a
-        peer.
+        """Return the snapshots' vector clock: the generation and step of each rank's newest
+        snapshot, or with `of_copies`, of its newest peer copy.
         """
         local = {snapshot: self.memory.parts(snapshot) for snapshot in self.memory.update(self)}
         if self._clocks_of != (local, self.inventories.parts_version):
@@ -175,7 +180,9 @@ class ClusterTable(SlotTable):
         )
 
     def sweep(self, needed: Collection[MemoryCut], world_size: int) -> None:
-        """Also withdraw the holds that were not requested again since the last call."""
+        """Close unneeded slots, and withdraw each hold that is neither `needed` nor was requested
+        again since the last call.
+        """
         kept = self._requested | set(needed)
         self._requested = set()
         for cut in self._unconfirmed - kept:

@@ -1,10 +1,8 @@
-"""The agent on the node of rank 0.
+"""The coordinator: the agent on the node of rank 0, and on a single node the only agent.
 
-It chooses the restore step, writes the journal and commits checkpoints.
-
-Each node writes its own share of a checkpoint, but only this agent writes the log. The event loop
-does short disk work only. A second thread persists snapshots. On a single node it is the only
-agent.
+It chooses the restore step, writes the journal and commits checkpoints. Each node writes its own
+share of a checkpoint, but only this agent writes the log. The event loop does only short disk work.
+A second thread persists snapshots.
 """
 
 from __future__ import annotations
@@ -197,7 +195,7 @@ class Coordinator(NodeAgent):
         self._registry.settle()
 
     def _node_facts(self) -> dict[str, Any]:
-        # This visits every rank, so not at every step.
+        # Computing the clocks visits every rank, so it is done only once per heartbeat.
         if (now_s := self._clock.monotonic()) >= self._clocks_due_s:
             clock = self._registry.table.clock
             self._clocks_due_s = now_s + self._followers.heartbeat_s
@@ -240,11 +238,13 @@ class Coordinator(NodeAgent):
         return len(self._server.ranks) + len(self._followers.ranks)
 
     def _has_workers(self) -> bool:
-        """Workers on other nodes do not delay this agent's exit, so they no longer count then."""
+        """Return True if any node has workers. Once this agent is about to exit, only local workers
+        count, because remote ones do not delay the exit.
+        """
         return bool(self._server.ranks or (self._followers.ranks and not self._is_leaving))
 
     def _hear_followers(self) -> None:
-        """Take in all that has arrived, and settle once."""
+        """Handle all messages from the followers, and then update the registry once."""
         if not self._followers.has_input:
             return
         gone: dict[int, str] = {}
@@ -265,6 +265,7 @@ class Coordinator(NodeAgent):
                 self._hear_events(
                     [record for record in message.records if isinstance(record, EventRecord)]
                 )
+        # If a follower has reconnected and all ranks are present, only its link had been down.
         if self._followers.take_returns() and self._num_workers() == self._registry.world_size:
             gone, self._absent = {}, {}
             self._arbiter.opened()
@@ -321,7 +322,8 @@ class Coordinator(NodeAgent):
     def _close(self) -> int:
         self._copier.stop(SHORT_TICK_S)
         self._hear_copier()
-        # `status` reads only the ends of a journal, and the failure may have begun long ago.
+        # Journal a lasting copy failure again: `unbroken status` reads only the ends of a journal,
+        # and the failure may have begun long ago.
         if (failure := self._copy_news.failure) is not None:
             step = self._registry.last_applied or 0
             self._registry.write_events([COPY_LEFT_FAILING.record(step, structs.asdict(failure))])
@@ -438,7 +440,8 @@ class Coordinator(NodeAgent):
             return
         if note.name == GAVE_UP.name:
             self._registry.end_restart()
-        # No generation follows, and `status` may be next.
+        # Notes usually wait for the next generation's journal. After the launcher has given up,
+        # there is none, and the user may run `unbroken status` at once.
         if note.name == GAVE_UP.name and self._registry.last_applied is not None:
             self._registry.write_events(
                 [_event(one, self._registry.last_applied) for one in (*self._notes, note)],

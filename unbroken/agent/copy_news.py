@@ -1,7 +1,7 @@
-"""Tell the user when the copy to `copy_to` begins to fail, and when it works again.
+"""Tell the user when copying checkpoints to `copy_to` begins to fail, and when it works again.
 
-The agent has no terminal, so it sends each line to a process of the job. That is a thread of rank
-0, which answers during a long step too, or the launcher once the training has ended.
+The agent has no terminal, so it sends each line to a process of the job. During training, a thread
+of rank 0 logs the line, even in the middle of a long step. Afterwards the launcher logs it.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ MAX_NEWS = 8
 
 
 class CopyNews:
-    """Reports each change between a working and a failing copy.
+    """Turns the events of the `Copier` into lines for the user, and into alerts.
 
-    Call `hear` and `tell` at every turn of the event loop.
+    The coordinator calls `hear` and `tell` from its event loop.
 
     Attributes:
-        failure: The failure that lasts, if there is one.
+        failure: The current failure, or None while copying works.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -59,7 +59,7 @@ class CopyNews:
             self._add(replace(self.failure, is_over=True))
 
     def tell(self, server: Server) -> None:
-        """Send the lines that are due. A new rank 0 also hears of a failure that lasts."""
+        """Send the pending lines. A restarted rank 0 is told of the current failure again."""
         if not self._untold and self.failure is None:
             return
         listener = next((one for one in server if one.hello and one.hello.tells_user), None)
@@ -88,7 +88,7 @@ class CopyNews:
     def _failed(self, event: EventRecord) -> None:
         self._may_be_over = False
         failure = self._news_of(event)
-        # Each restart meets the same refusal.
+        # Skip a failure that differs only in its time, since each restart meets the same refusal.
         if self.failure is None or failure != replace(self.failure, time=failure.time):
             self._add(failure)
 

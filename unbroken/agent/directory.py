@@ -1,10 +1,11 @@
-"""Tell each node about only those parts of a snapshot that it needs.
+"""Build the coordinator's tasks and copy orders, so that each names only the nodes that its
+receiver needs to know. Sending all n nodes the list of all n parts would cost n² bytes.
 
-The list of all parts would cost n² bytes for n nodes.
-
-To compare replicas, or to choose what to copy, a node needs each distinct layout, and must know
-whether a second node has it. Two *representatives* per layout are enough for that. To write its
-share, it needs the nodes that store shards of the same tensors.
+A node's *layout* is the set of tensors and shards that it holds. Under DDP, 1,000 nodes have one
+layout. To compare replicas, or to choose what to copy, a node needs each distinct layout, and must
+know whether a second node has it. Two nodes per layout, its *representatives*, are enough for that.
+To write its share of a checkpoint, a node also needs its *neighbours*: the nodes that store shards
+of the same tensors.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.snapshot.slot_table import SnapshotId
 
 NODES_PER_GROUP = 256
-"""Each group of nodes has representatives of its own, because all its nodes ask them for a new
-layout.
+"""Each group of this many nodes gets other representatives. That spreads the load, because every
+node asks its representatives for a layout that it does not know yet.
 """
 
 
 class Directory:
-    """The parts of one snapshot, in rank order."""
+    """Builds each node's message about one snapshot. A `node` is an index into `parts`, which are
+    in rank order.
+    """
 
     def __init__(self, parts: Sequence[SnapshotPart]) -> None:
         self._parts = tuple(parts)
@@ -34,6 +37,7 @@ class Directory:
         for node, part in enumerate(parts):
             alike.setdefault(part.layout_id or node, []).append(part)
         self._alike = list(alike.values())
+        # With at most two nodes per layout, every part is a representative.
         self._is_whole = all(len(of_layout) <= 2 for of_layout in self._alike)
         self._groups: dict[int, tuple[SnapshotPart, ...]] = {}
 
@@ -50,6 +54,7 @@ class Directory:
             self._groups[group] = tuple(
                 part
                 for alike in self._alike
+                # A group that begins halfway through the nodes starts halfway through `alike`.
                 for part in _pair(alike, first * len(alike) // len(self._parts))
             )
         return self._groups[group]
@@ -89,8 +94,9 @@ class Directory:
 
     def _narrow(self, order: CopyPart, target: int) -> CopyPart:
         parts = self.representatives(target)
-        # The node finds its own part by the first match, so it does no harm if one of these is a
-        # representative too.
+        # `source` indexes `(*parts, *ends)`, so `len(parts)` is the part to copy. Either of the
+        # `ends` may also be a representative, because the node finds its own part by the first
+        # match.
         return replace(
             order,
             parts=parts,
@@ -100,9 +106,9 @@ class Directory:
 
 
 def _pair(alike: list[SnapshotPart], start: int) -> list[SnapshotPart]:
-    """Choose two parts, in different failure domains if there are any.
+    """Choose two representatives, from different failure domains if possible.
 
-    Then one is outside the domain of any node that is copied.
+    Whichever node is copied, one of the two is then outside that node's domain.
     """
     if len(alike) <= 2:
         return alike

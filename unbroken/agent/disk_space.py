@@ -1,4 +1,8 @@
-"""Judge whether the run's checkpoints leave enough of their disk to the job (I23)."""
+"""Measure whether the run's checkpoints leave enough disk space for the job's own files (I23).
+
+If space is short, `RunFolder.make_room` deletes older checkpoints, and `WriteGate` ends a write
+that competes with the script's own save.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,9 @@ MARGIN_SHARE = 0.01
 _EXT4_OWN_BLOCKS = 4096
 
 BALLAST_BYTES = 64 << 10
-"""Deleting a checkpoint begins with a log entry, which needs space."""
+"""The size of an unnamed file that reserves space. Deleting a checkpoint begins with a log entry,
+so on a full disk this file is released first.
+"""
 
 WEAR_PERIOD_S = 120.0
 
@@ -45,11 +51,11 @@ def usable_bytes(directory: str) -> float:
 
 
 class DiskSpace:
-    """The disk of one run folder.
+    """The free space of a run folder's disk, and how much a checkpoint takes of it.
 
     Attributes:
         is_over_quota: A write has hit a quota, which the free space does not show.
-        wear: Measured over the last period of at least `WEAR_PERIOD_S`.
+        wear: The rate of writes to the disk, over the last period of at least `WEAR_PERIOD_S`.
     """
 
     def __init__(self, directory: str) -> None:
@@ -63,8 +69,10 @@ class DiskSpace:
         self._ballast: int | None = None
 
     def committed(self, step: int, packs: Mapping[str, int], now_s: float = 0.0) -> None:
-        """Learn what a checkpoint takes, from the sizes of the packs that its generation has
-        written for it.
+        """Record the size of a new checkpoint.
+
+        `packs` has the size of each of its packs that this generation has written. Those that the
+        previous checkpoint used too are not counted again.
         """
         if step:  # step 0 also has the frozen weights, which are written once
             self._written_bytes.append(
@@ -85,7 +93,7 @@ class DiskSpace:
         return usable_bytes(self._directory) < 0
 
     def drop_ballast(self) -> None:
-        """Free a few blocks."""
+        """Release the reserved space, so that a log entry fits on a full disk."""
         ballast = self._ballast
         self._ballast = None
         if ballast is not None:

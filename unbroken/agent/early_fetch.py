@@ -1,4 +1,8 @@
-"""Fetch a new node's state into its warm agent, while its workers run their set-up.
+"""Download a new node's state from the other nodes while its workers still run their set-up.
+
+For example, a spare takes over ranks 8 to 15. Its launcher tells the agent that it has started
+ahead of time (`warm.py`). That agent asks the nodes that `holders.py` names what they hold, and
+fetches the pieces that these ranks are likely to restore.
 
 No step has been planned yet, so this guesses the step and the pieces. A wrong guess or a failure
 only costs time, because the restore fetches whatever it does not find (`agent/fetched.py`).
@@ -56,7 +60,7 @@ def fetch_early(node: NewRanks, pieces: FetchedPieces) -> None:
     # Another job may train in this folder, if ours is on a branch.
     if lease is None or not lease.round.startswith(f"{node.job}/") or LEASE_KEY not in lease.status:
         return
-    # It has outlived its launcher, and the workers will use it.
+    # An earlier agent of these ranks has outlived its launcher. The workers will use that one.
     if ask_agent((node.directory, MAIN_LINEAGE, first_rank)) is not None:
         return
     published = msgspec.convert(lease.status[LEASE_KEY], Published)
@@ -70,7 +74,7 @@ def fetch_early(node: NewRanks, pieces: FetchedPieces) -> None:
 
 
 def choose_snapshot(offers: Sequence[Offer], first_rank: int) -> SnapshotId | None:
-    """Return the newest snapshot that has this rank and is on all these nodes.
+    """Return the newest snapshot that includes `first_rank` and is in all `offers`.
 
     If there is none, as when the job grows, take the one that comes closest.
     """
@@ -114,8 +118,8 @@ def _list_pieces(
                     entries.setdefault(entry.key, entry)
                     holders[entry.key].append(part)
 
-    # With the same mesh, the node needs what its predecessor had. Otherwise its shards are not
-    # known before the set-up has ended.
+    # With the same mesh, the node needs the pieces that its predecessor had. Otherwise its shards
+    # are unknown until the set-up has ended, so only unsharded pieces are fetched.
     had = {key for offer in offers for key in offer.keys}
     if not had or snapshot.world_size != node.world_size:
         had = {
@@ -126,6 +130,6 @@ def _list_pieces(
         for key, entry in entries.items()
         if (key in had if key.rank is None else key.rank in node.ranks)
     ]
-    # Frozen weights are of use whichever step is planned.
+    # Fetch frozen weights first, because they are useful whichever step is planned.
     needed.sort(key=lambda entry: entry.piece.kind not in STAGED_ONCE)
     return [(entry.to_fetch(), tuple(holders[entry.key])) for entry in needed]

@@ -1,4 +1,8 @@
-"""Answer the ranks' requests for pieces that other nodes hold, each in a thread."""
+"""Fetch pieces from other nodes' memory for this node's ranks during a restore.
+
+A rank sends `Fetch`, and a thread downloads the pieces into a memory file (`fetched.py`). The reply
+carries that file's descriptor, so a piece that eight ranks need is downloaded once.
+"""
 
 from __future__ import annotations
 

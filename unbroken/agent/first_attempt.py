@@ -1,7 +1,9 @@
-"""Find what a resume can be compared with.
+"""Find the original results that a resumed run should reproduce.
 
-Only the generation that has taken a snapshot has gone on from it without a restore. Its journal
-has the *first attempt* at the next step, however many restarts have failed since.
+For example, generation 3 takes a snapshot at step 90, computes step 91 and fails. A start that
+restores step 90 should compute the same loss at step 91. Only generation 3 went on from that
+snapshot without a restore, so its journal has the *first attempt* at step 91, however many restarts
+have failed since. `RunFolder` reads it when it plans a start.
 """
 
 from __future__ import annotations
@@ -31,10 +33,10 @@ REPEATING = (
 
 
 class FirstAttempt:
-    """The end of one generation's journal.
+    """The losses and events at the end of one generation's journal.
 
     Attributes:
-        halt: Why that start has stopped, if a finding has stopped it.
+        halt: Set if that generation stopped on purpose, for example because state was lost.
     """
 
     def __init__(self, records: Sequence[Record]) -> None:
@@ -47,7 +49,9 @@ class FirstAttempt:
     def read(
         cls, repository: Repository, generation: int, unjournalled: Sequence[Record] = ()
     ) -> FirstAttempt:
-        """`unjournalled` are the events that a lost coordinator could no longer write."""
+        """Read a generation's journal. `unjournalled` are further events, which the followers have
+        kept because the coordinator was lost before it could write them.
+        """
         with suppress(UnbrokenError, OSError):  # the resume is then not verified
             _, records = read_ends(repository.tier, repository.lineage, generation)
             return cls([*records, *unjournalled])
@@ -66,6 +70,9 @@ class FirstAttempt:
         self, choice: Choice, memory: Sequence[MemoryCut], oldest_step: int
     ) -> Choice:
         """Return the snapshot before `choice` if only that one lets a resume compare a loss.
+
+        For example, the job failed just after its snapshot of step 90, so no loss of step 91 is
+        known. A resume from step 88 can compare its loss of step 89 with the journal's.
 
         Args:
             memory: The snapshots that may be used.

@@ -89,6 +89,10 @@ def quantisation_notes(choice: Choice, state: LogState | None, at_most: int | No
 
 @dataclass
 class _Start:
+    """The start in progress, from `begin` to `opened`. `exclude` has the snapshots and checkpoints
+    that it has failed to restore, each with the reason.
+    """
+
     request: Begin
     choice: Choice
     plan: Plan
@@ -97,7 +101,10 @@ class _Start:
 
 
 class RunFolder:
-    """One lineage of a run folder. Nothing is created in it before a start needs it."""
+    """Plans starts, opens generations and deletes old checkpoints, in one lineage of a run folder.
+
+    Nothing is created in the folder before a start needs it.
+    """
 
     def __init__(
         self, directory: str, clock: Clock, nonces: Nonces, lineage: str = paths.MAIN
@@ -140,12 +147,15 @@ class RunFolder:
 
     @property
     def is_open(self) -> bool:
-        """Is there a run, as far as this agent knows?"""
+        """True once this agent has opened or created the run."""
         return self._repository is not None
 
     @property
     def may_copy(self) -> bool:
-        """False until a job has been let in. A refused launch must not write to the copy (I35)."""
+        """True if checkpoints may be written to `copy_to`.
+
+        False until a generation is open, because a refused launch must not write there (I35).
+        """
         return (
             bool(self.rules.copy_to)
             and self._live_journal is not None
@@ -154,7 +164,7 @@ class RunFolder:
 
     @property
     def newest_generation(self) -> Generation:
-        """The last one that the log has."""
+        """The newest generation in the commit log."""
         return max(self.repository.log.state.generations, key=lambda one: one.number)
 
     def changed(self) -> bool:
@@ -224,7 +234,7 @@ class RunFolder:
         """Record the result of checking `copy_to`: `notes` for the next plan, `lacking` for a
         NoCheckpoint error.
         """
-        # Of the lease, too, which may have been taken over for this.
+        # Keep the notes about the lease too, because the check may have taken the lease over.
         self._news += [*self._notes, *notes]
         self._lacking = lacking
 
@@ -236,13 +246,15 @@ class RunFolder:
         witnessed: bool,
         last_applied: int | None,
     ) -> Plan:
-        """Choose where to start.
+        """Take the lease, and choose the step from which a start continues.
 
-        Takes the lease; raises what the store raises, NoCheckpoint or Refused.
+        Raises NoCheckpoint, Refused, or an error of the store.
 
-        `last_applied` is the newest step of the generation that ended, None if this agent did not
-        see it. `witnessed` says that it saw the job's earlier attempts, and that none opened a
-        generation.
+        Args:
+            memory: The memory snapshots that the start can restore.
+            witnessed: This agent saw the job's earlier attempts, and none opened a generation.
+            last_applied: The last step of the generation that ended, or None if this agent did not
+                see it.
         """
         self._pending_takeover = read_pending_takeover(self.directory, request.rules.copy_to)
         self.rules = request.rules
@@ -250,7 +262,7 @@ class RunFolder:
         if request.world_size < 1:
             raise ValueError(f"world_size {request.world_size}: must be at least 1")
         with self._turn:
-            # Nothing is withdrawn until `opened`: it may be what this start loads (I2).
+            # No checkpoint is deleted until `opened`, because this start may load it (I2).
             self._may_delete = False
         self._notes = self._news
         self._start = None
@@ -275,8 +287,10 @@ class RunFolder:
         note: str = "",
         is_repaired: bool = False,
     ) -> Plan:
-        """The planned source did not verify: condemn it if it was read from disk, and choose again;
-        the same plan if it is repaired.
+        """Choose again, because a rank could not verify the planned snapshot or checkpoint.
+
+        A damaged checkpoint is *condemned*: the log marks it as unusable. With `is_repaired`, its
+        files were restored from `copy_to`, and the plan stays the same.
         """
         start = self._started()
         if is_repaired:
@@ -306,7 +320,8 @@ class RunFolder:
         return start.plan
 
     def take_over(self, expired: LeaseRecord) -> None:
-        """Open the run only to commit. Raises Fenced unless its lease is still the `expired` one.
+        """Open the run for a follower that commits in a lost coordinator's place (`stand_in.py`).
+        Raises Fenced unless the run's lease is still the `expired` one.
 
         Nothing is withdrawn afterwards, because the job's retention rules are not known here.
         """
@@ -326,12 +341,14 @@ class RunFolder:
         return LiveJournal.taken_over(self.repository.tier, self.lineage, self.newest_generation)
 
     def planned(self) -> Choice | None:
-        """What the plan in progress loads."""
+        """Return the snapshot or checkpoint that the start in progress loads, or None."""
         return self._start.choice if self._start is not None else None
 
     def opened(self, message: Opened) -> LiveJournal:
-        """Every rank stands at the planned step: write run.json if the run is new, then the
-        generation entry, then begin its journal.
+        """Open the planned generation once every rank has loaded the planned step.
+
+        This writes run.json if the run is new, then logs the generation, and then begins its
+        journal.
         """
         start = self._started()
         plan, choice = start.plan, start.choice
@@ -384,8 +401,8 @@ class RunFolder:
         return journal
 
     def completes_takeover(self) -> bool:
-        """Return True once, when a folder with a `PendingTakeover` has trained a step. The folder
-        may then write the copy.
+        """Return True once, when a folder that has read another folder's `copy_to` (see
+        `PendingTakeover`) has trained a step. From then on, this folder may write to `copy_to`.
         """
         journal = self._live_journal
         if self._pending_takeover is None or journal is None or not self._may_delete:
@@ -398,7 +415,7 @@ class RunFolder:
         return True
 
     def withdraw(self, repository: Repository) -> None:
-        """Withdraw old checkpoints, and leave their files to `remover`.
+        """Log that old checkpoints are no longer kept, and leave their files to `remover`.
 
         Called in the persist thread, and skipped during startup.
         """
@@ -602,7 +619,9 @@ class RunFolder:
         return choice, msgspec.structs.replace(plan, interrupted=interrupted)
 
     def _step_without_loss(self, exclude: dict[Key, str]) -> int | None:
-        """Return the step to which the last start has asked to go back, if it is still stored."""
+        """Return the step from before a loss of state, if the last start has asked to go back to it
+        and its checkpoint is still stored. This is not about the training loss.
+        """
         if self._repository is None or not self._repository.log.state.generations:
             return None
         last = self.newest_generation.number
@@ -689,8 +708,9 @@ class RunFolder:
         )
 
     def _next_generation(self, known: Iterable[int]) -> int:
-        """The number that the store will give: above every journal's, too, because the log entry of
-        one may have been lost.
+        """Return the number that the store will give the next generation.
+
+        It is also above the number of every journal, because a generation's log entry may be lost.
         """
         lineage = self._repository.lineage if self._repository is not None else None
         journals = (
@@ -715,7 +735,7 @@ class RunFolder:
         return ""
 
     def _last_step_on_disk(self) -> int:
-        """Newest step in the journal of the newest generation, looked for in its last lines."""
+        """Return the last step of the newest generation, from the tail of its journal."""
         state = self._log_state()
         newest = (
             max(state.generations, key=lambda g: g.number, default=None)

@@ -1,6 +1,8 @@
-"""The agent of a node other than rank 0's.
+"""A follower: the agent of a node other than rank 0's.
 
-It holds and writes that node's share, and relays its workers' messages.
+It holds its node's snapshots, and writes that node's share of each checkpoint. It reports its state
+to the coordinator in an `Inventory`, obeys the `Directive` that it gets back, and relays its
+workers' messages.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 from unbroken.store.tiers.choose import tier_at
 
 MISSED_HEARTBEATS = 3
-"""After so many, the follower begins to watch the coordinator's lease."""
+"""After this many missed directives, the follower begins to watch the coordinator's lease."""
 
 
 class Follower(NodeAgent):
@@ -201,6 +203,7 @@ class Follower(NodeAgent):
         return Done(task.round, task.node, report_of(task, self._memory, self._writer))
 
     def _hold(self, wanted: frozenset[SnapshotId]) -> None:
+        """Protect the `wanted` snapshots from being overwritten, and release the others."""
         cuts = {cut for cut in self._table.partial_cuts() if SnapshotId.of(cut) in wanted}
         for cut in self._held - cuts:
             self._table.release(cut)
@@ -210,9 +213,9 @@ class Follower(NodeAgent):
         self._table.sweep(self._held, self._world_size)
 
     def _report(self) -> None:
-        """Send the inventory if it has changed.
+        """Send the inventory if it has changed, and then the workers' queued messages.
 
-        The workers' messages follow, because the coordinator judges them against it.
+        The order matters, because the coordinator checks those messages against the inventory.
         """
         if self._outbox.is_waiting(self._server.ranks, self._clock.monotonic()):
             return
@@ -342,7 +345,7 @@ class Follower(NodeAgent):
         self._post(message)
 
     def _note(self, client: Client, note: m.Note) -> None:
-        # The others are about restarts, which the launcher of node 0 journals.
+        # All other notes are about restarts, and node 0's launcher has those journalled.
         if note.name in (UNPROTECTED.name, LAG, *FINDINGS):
             self.write_events([EventRecord(name=note.name, step=0, facts=note.facts)])
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from unbroken.agent.network import CoordinatorSocket
 
 GATHER_S = 10e-6
-"""The wait for further messages, for each follower.
+"""How long the coordinator waits for further messages before it reads, per follower.
 
 Acting on them may visit every node, so a larger job needs larger batches.
 """
@@ -43,13 +43,14 @@ a second.
 """
 
 MAX_REPEATED = 64
-"""The newest outcomes of checkpoints, which are kept for followers that have been cut off."""
+"""How many broadcasts, such as `Committed`, are kept to be resent to a follower that reconnects."""
 
 
 class Followers:
     """Feeds the followers' inventories and receipts to the registry, and sends them its decisions.
 
-    A single node opens no port.
+    The coordinator calls `listen` when a job has several nodes, and `receive` and `publish` from
+    its event loop. A single node opens no port.
     """
 
     def __init__(self, server: Server, registry: SnapshotRegistry, clock: Clock) -> None:
@@ -139,7 +140,8 @@ class Followers:
         self._clock.sleep(GATHER_S * len(known))
         for agent, message in self._socket.receive():
             if isinstance(message, Inventory):
-                # Otherwise the job has gone on without it, and another node has its ranks.
+                # Ignore a follower that has reconnected by itself but is not in this job. The job
+                # has gone on without it, and another node has its ranks.
                 if message.heard is None or agent in self._retained:
                     self._greet(agent, self._socket.connection_of(agent), message)
             elif isinstance(message, Done):
@@ -209,9 +211,10 @@ class Followers:
             self._socket = None
 
     def _greet(self, agent: str, connection: bytes, inventory: Inventory) -> None:
-        """Take in an inventory, and make up for the messages that its follower may have missed.
+        """Record an inventory. On a new connection, resend the missed broadcasts.
 
-        It can connect again before a send has failed.
+        The connections are compared because a follower can reconnect before any send to it has
+        failed.
         """
         previous = self._connections.get(agent)
         is_new = previous != connection or agent in self._unreachable

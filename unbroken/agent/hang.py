@@ -1,8 +1,14 @@
 """Decide whether a job hangs: a pure function of what each node reports about its ranks.
 
-Ranks depend on each other, so the job is timed as a whole. It hangs when no rank has sent a
-heartbeat (a "mark") or done any work for longer than the ranks that do not wait are allowed. Time
-does not count while a rank is in a debugger or the whole job is stopped.
+`HangJudge` calls `judge` once every node has reported a `Stall`. Ranks depend on each other, so the
+job is timed as a whole. For example, if rank 5 is stuck in its loader and the others wait for it in
+a collective, only rank 5's time limit applies. The job hangs when no rank has sent a heartbeat (a
+*mark*) or done any work for longer than that limit. Time does not count while a rank is in a
+debugger or the whole job is stopped.
+
+A rank's `evidence.state` is "working", "waiting" (as in a collective), "stuck" (idle, but not
+waiting), "frozen" (stopped by a signal) or "debugged". A limit is *given* if the user has set
+`hang_timeout`. Otherwise it is *learned* from the step times.
 """
 
 from __future__ import annotations
@@ -29,7 +35,7 @@ from unbroken.diagnosis.evidence import Evidence
 from unbroken.diagnosis.hangs import Diagnosis, diagnose
 
 DEVIATION = 1.4826
-"""Median absolute deviations in a standard deviation."""
+"""Converts a median absolute deviation to the standard deviation of a normal distribution."""
 
 LATE_SHARE = 1 / 3
 """A rank counts as late, and is examined, after this share of the time that a step may take."""
@@ -66,8 +72,8 @@ class Stall(Struct, frozen=True, kw_only=True):
     It holds no running time, so it rarely changes.
 
     Attributes:
-        marks: Identifies the stall.
-        idle_s: How long it had lasted when it was first reported.
+        marks: The sum of its ranks' heartbeat counts. Another sum means another stall.
+        idle_s: How long the stall had lasted when it was first reported.
         step: The earliest step that a rank is at.
         limit_s: How long a part of a step may take.
         is_given: The user has set that limit.
@@ -188,7 +194,7 @@ def judge(
     world_size = max(stall.world_size for stall in stalls)
     diagnosis = diagnose({one.rank: one.evidence for one in ranks}, world_size)
     is_given = any(stall.is_given for stall in stalls)
-    # A spare has timed no steps yet.
+    # Ignore the default limit of a node that has timed no steps yet, such as a former spare.
     learned = [stall.limit_s for stall in stalls if is_given or stall.limit_s != STEP_TIMEOUT_S]
     step_s = max(learned, default=STEP_TIMEOUT_S)
     if diagnosis.kind in ("mismatch", "raised") and diagnosis.is_proven:  # time cannot resolve it
@@ -223,7 +229,8 @@ def judge(
 
 
 def _gets_jobs_timeout(ranks: Sequence[RankStall], patience: float) -> bool:
-    """Return True if the ranks must get as long as the plain command would give them (I23).
+    """Return True if the ranks must get the job's own collective timeout, as they would without
+    unbroken (I23).
 
     Only idle ranks are restarted sooner, and only twice, because a third alarm stops the job.
     """
@@ -276,7 +283,10 @@ def _is_idle_in_pause(one: RankStall) -> bool:
 
 
 def _is_idle_in_warm_up(one: RankStall) -> bool:
-    """Loading data does not count, because a resume may have to seek further than any before."""
+    """Return True if a rank is idle where it should compute one of its first steps.
+
+    Loading data does not count, because a resume may have to seek further than any before.
+    """
     evidence = one.evidence
     is_computing = one.is_warming_up and one.phase in (Phase.UNIT, Phase.UPDATE)
     is_excused = bool(evidence.task) or evidence.is_on_storage
@@ -284,9 +294,10 @@ def _is_idle_in_warm_up(one: RankStall) -> bool:
 
 
 def _pause_limit(stalls: Sequence[Stall], patience: float) -> float:
-    """A third alarm would stop the job, and the rank may only be waiting for a slow server.
+    """Return how long idle ranks may stay in an evaluation or save.
 
-    A learned limit therefore fires twice (I23).
+    The limit applies only to the first two alarms at a step. A third would stop the job, although
+    the rank may only be waiting for a slow server (I23).
     """
     if patience > HANG_PATIENCE:
         return math.inf

@@ -22,7 +22,10 @@ MAX_RANKS_ENDED = 64
 """Limit on the ranks that an alarm names."""
 
 REMEMBER_S = 10.0
-"""A collective's timeout ends a stall. The launcher asks for its cause within this time."""
+"""How long the late ranks of a stall are still reported after it has ended.
+
+When a collective's timeout ends a stall, the launcher asks for the cause within this time.
+"""
 
 LOOK_S = 0.1
 SECONDS_PER_RANK = 5e-5
@@ -33,11 +36,12 @@ class HangJudge:
     """Combines all nodes' reports of late ranks, and declares a hang when the whole job has stalled
     for too long.
 
-    Only the event loop uses it.
+    The coordinator's event loop calls `look` at every turn. No other thread may use this object.
 
     Attributes:
         alarm: The order for the watchdogs, for as long as the hang lasts.
-        restart_s: See `Fallback`.
+        restart_s: The launcher's estimate of the cost of going on without one node, or None if the
+            job cannot do that.
     """
 
     def __init__(self, clock: Clock, stalls: Callable[[], Iterable[Stall | None]]) -> None:
@@ -66,7 +70,7 @@ class HangJudge:
         return facts
 
     def take_events(self) -> list[EventRecord]:
-        """Return the outage of a link once training has outlasted it."""
+        """Return a journal event for a link that was down, once training has made another step."""
         down = self._link_down
         if down is None or self._step == down.after:
             return []
@@ -112,6 +116,8 @@ class HangJudge:
         is_behind_hang = step < self._slow[0] and any(
             one.is_warming_up for stall in stalls for one in stall.ranks
         )
+        # Each alarm at this step multiplies a learned limit by HANG_PATIENCE. A restart that is
+        # still warming up, at a step before the one that hung, gets that factor once.
         patience = HANG_PATIENCE ** max(earlier_alarms, is_behind_hang)
         judgement = judge(stalls, timer, patience, self.restart_s)
         if judgement.link and self._step is not None:

@@ -40,7 +40,12 @@ _SPLIT_WIDTH = len(_SPLIT_FIELDS)
 
 
 class Phase(IntEnum):
-    """Where a rank is in its run."""
+    """Where a rank is in its run.
+
+    OUTSIDE is before or after the training loop. DATA loads a batch, and UNIT computes a
+    micro-batch. BODY is the script's code between two steps. VERDICT is the handling of a failed
+    step, until the ranks retry it or regroup.
+    """
 
     OUTSIDE = 0
     DATA = 1
@@ -59,7 +64,8 @@ _NUM_PHASES = len(Phase)
 class Reading(NamedTuple):
     """The contents of a heartbeat page.
 
-    `times` are the recent step durations in seconds, in no particular order.
+    `marks` counts the heartbeats, and `steps` the steps since the process started. `times` are the
+    recent step durations in seconds, in no particular order.
     """
 
     marks: int

@@ -1,7 +1,9 @@
 """Tell a new node which agents to ask for its state, before it has joined the coordinator.
 
-The coordinator answers that over `snapshot.transfer`. Its lease has its address and, because it may
-be the node that was lost, also the answer for node 0.
+A *holder* is an agent that has the peer copy or a replica of that state. The new node
+(`early_fetch.py`) reads the coordinator's address from the lease, and asks the coordinator for the
+holders over `snapshot.transfer`. If the new node replaces node 0, there is no coordinator to ask,
+so the lease itself names the holders of node 0's state.
 """
 
 from __future__ import annotations
@@ -26,9 +28,9 @@ class Published(Struct, frozen=True):
 
 
 class HolderIndex:
-    """The parts that each node has had last. A lost node stays, so use one for each generation.
+    """The coordinator's record of the newest snapshot parts on each node, by the node's first rank.
 
-    `choose` is thread-safe.
+    A lost node is never removed, so use a new index for each generation. `choose` is thread-safe.
     """
 
     def __init__(self) -> None:
@@ -39,15 +41,15 @@ class HolderIndex:
         known = dict(self._nodes)
         for parts in nodes:
             before = known.get(parts[0].ranks[0], ())
-            # The copy of the newest snapshot may still be on its way.
+            # Keep an entry that lists a peer copy if the newest snapshot has no copy yet.
             if len(parts) > 1 or before[:1] != parts[:1]:
                 known[parts[0].ranks[0]] = parts
         self._nodes = known
 
     def choose(self, first_rank: int) -> tuple[SnapshotPart, ...]:
-        """Return a part of each agent that is likely to hold the state of a node.
+        """Return the agents that are likely to hold a node's state, as one part of each.
 
-        Those with its copy come first, then its replicas, and then its neighbours.
+        Agents with the node's peer copy come first, then its replicas, and then the nearest ranks.
         """
         nodes = self._nodes
         layout = nodes[first_rank][0].layout_id if first_rank in nodes else None

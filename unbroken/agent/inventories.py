@@ -1,5 +1,7 @@
-"""The followers' last inventories, indexed so that a message from one node costs the same in a job
-of any size.
+"""The coordinator's index of the followers' inventories: their workers and memory snapshots.
+
+A new inventory updates only the entries of its own node, so it costs the same in a job of any size.
+`ClusterTable` reads the index to find the complete snapshots.
 """
 
 from __future__ import annotations

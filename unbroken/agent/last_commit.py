@@ -37,7 +37,10 @@ from unbroken.store.tiers.choose import tier_at
 
 
 class LastCommit:
-    """One follower's part in that, in a thread. Create it when the coordinator falls silent.
+    """Carries out those three stages for one follower, in a thread.
+
+    The follower creates it when the coordinator falls silent. It calls `request` when it is about
+    to exit, or `cancel` if a coordinator answers again.
 
     Args:
         folder: The run.
@@ -185,6 +188,6 @@ class LastCommit:
 
 
 def _is_of_this_job(lease: LeaseRecord) -> bool:
-    """Otherwise the folder has another run by now."""
+    """Return False if the lease is another job's, which has taken the folder over meanwhile."""
     job = environment(ROUND_VARIABLE).partition("/")[0]
     return bool(job) and lease.round.startswith(job + "/")

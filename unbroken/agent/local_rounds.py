@@ -1,4 +1,8 @@
-"""Choose the snapshots that all nodes write to their local disks, one at a time."""
+"""Choose the snapshots that all nodes write to their local disks, one at a time.
+
+This is the coordinator's side of `local_tier.py`. In a *round*, all nodes hold one snapshot in
+memory, and each writes its part. `SnapshotRegistry` calls `choose` and `begin`.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,15 @@ MIN_REST_S = 5.0
 
 
 class LocalRounds:
-    """A round ends when every node has written its part, or has failed to. The next one waits as
-    long as any node asks for.
+    """Schedules the rounds of writes to the local disks.
+
+    A round ends when every node has written its part, or has failed to. The next round begins after
+    the longest pause that any node asks for.
 
     Attributes:
-        own_state: Returns the state of this node, or is None if the tier is off.
-        order: For all nodes, while a round's snapshot is held.
-        last_step: That of the newest round which every node has finished.
+        own_state: Returns the state of this node's disk. None if local disks are not used.
+        order: The write order for all nodes, while a round's snapshot is held.
+        last_step: The step of the newest round that every node has finished.
     """
 
     def __init__(self, inventories: Inventories, clock: Clock) -> None:
@@ -37,7 +43,7 @@ class LocalRounds:
         self._deadline_s = 0.0
 
     def states(self) -> Iterator[LocalState]:
-        """Yield that of each node."""
+        """Yield the state of each node's local disk."""
         if self.own_state is not None:
             yield self.own_state()
         yield from (one.local for one in self._inventories.by_agent.values())
@@ -45,10 +51,11 @@ class LocalRounds:
     def choose(
         self, cuts: Sequence[MemoryCut], is_fit: Callable[[MemoryCut], bool], *, is_last: bool
     ) -> MemoryCut | None:
-        """Return the cut to hold, given all from the newest.
+        """Return the cut to hold for the current round, or None. `cuts` are sorted newest first.
 
-        The first of a generation is due at once, because it makes the older ones useless. So is one
-        that `is_last`: the job may be killed before the run folder has it.
+        A generation's first cut is due at once, because it makes older generations' cuts useless.
+        With `is_last`, a cut is due at once too: the job may be killed before the run folder has
+        it.
         """
         if self.own_state is None:
             return None

@@ -92,7 +92,7 @@ class LocalTier:
         return self.state != before
 
     def offer(self, search: LocalSearch) -> None:
-        """Add the snapshots that the disk has and the memory lacks to the slots."""
+        """Add to the slot table the snapshots that match `search`, and that only the disk has."""
         self.state = replace(self.state, searched=search)
         if not self.is_on or not self._is_free.acquire(blocking=False):
             return
@@ -125,7 +125,11 @@ class LocalTier:
         return self._disk
 
     def _write(self, write: Callable[[LocalDisk], int]) -> float:
-        """Return the pause that keeps to the limits of wear and time."""
+        """Call `write`, and return the pause that the disk needs before the next write.
+
+        A write of 1 % of the disk's size earns a pause of 1 % of a day, divided by DAILY_SHARE.
+        With a BUSY_SHARE of 0.1, the pause is also at least ten times the write's duration.
+        """
         clock = self._folder.clock
         with self._is_free:
             if not self.is_on:
@@ -136,7 +140,7 @@ class LocalTier:
 
     def _outcome(self, future: Future[float]) -> float:
         error = future.exception()
-        # A ValueError is from a slot that a restart has closed.
+        # A ValueError means that a restart has closed the slot, which is no failure of the disk.
         has_failed = error is not None and not isinstance(error, ValueError)
         if error is not None and has_failed and not self._is_failing:
             self._warn(

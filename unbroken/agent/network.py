@@ -34,7 +34,9 @@ MAX_PEER_MESSAGE_BYTES = 80 << 20
 """Room for the receipt of a node with 2 TB of shards."""
 
 PROBE_S = 2.0
-"""A new attempt finds a link that is back sooner than TCP's own, whose pauses keep growing."""
+"""The timeout of one attempt to reconnect. Short, repeated attempts notice a restored link sooner
+than TCP's own retries, whose pauses keep growing.
+"""
 
 # Frames are sent and received one by one, with plain integers as flags. pyzmq's multipart calls
 # take three times as long.
@@ -162,6 +164,7 @@ class ListeningSocket(_Endpoint):
         for route, message in self._receive(_TO_COORDINATOR):
             agent_id = route.partition(b"/")[0].decode(errors="replace")
             newest = self._routes.setdefault(agent_id, route)
+            # A route is "<agent id>/<connection number>", so a later connection sorts higher.
             if route < newest:  # an outdated inventory must not replace that of the new connection
                 continue
             if route > newest:

@@ -1,5 +1,5 @@
-"""The snapshots that an agent offers: its own node's part of each, and its copies of other nodes'
-parts.
+"""The snapshots in an agent's memory: its own node's *part* of each, and its peer copies of other
+nodes' parts. A part consists of the snapshots of one node's ranks.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ class _Snapshot:
 
 
 class NodeMemory:
-    """Gives other threads and other nodes access to the slots.
+    """Serves this node's snapshots to the persist thread and to other nodes, and fetches the peer
+    copies that the coordinator orders.
 
     A copy lives no longer than this node's own part of its snapshot.
 
@@ -156,7 +157,9 @@ class NodeMemory:
         )
 
     def offer(self, first_rank: int) -> Offer:
-        """Return what a node with new ranks needs to know for its early fetch."""
+        """Tell a new node which snapshots are here, which pieces its predecessor had, and which
+        agents hold them (`early_fetch.py`).
+        """
         from unbroken.snapshot.transfer import Offer
 
         had = next((one for ranks, one in self._originals.items() if first_rank in ranks), ())
@@ -182,7 +185,7 @@ class NodeMemory:
         found = self._snapshots.get(snapshot)
         if found and rank in found.ranks:
             with self._lock, contextlib.suppress(ValueError):  # the slots were closed meanwhile
-                # Or the slots were reused.
+                # Another step in the slots means that the ranks have reused them.
                 if found.own is None and (read := NodeSnapshot(found.slots)).step == snapshot.step:
                     found.own = MemorySource.of(read)
                 if found.own is not None:
@@ -289,7 +292,8 @@ class NodeMemory:
                 )
             # A new dict, because other threads iterate over it.
             found.copies = found.copies | {part: copy}
-            # They outlive the copy, because a rescued snapshot may have none.
+            # Keep the originals' lists of pieces for `offer`. They outlive the copy, because a
+            # rescued snapshot may have no peer copy.
             self._originals = {one.ranks: one.original for one in found.copies.values()}
             found.frozen_bytes += sum(
                 len(one.data) for one in copy.staged.values() if one.piece.kind in STAGED_ONCE
@@ -298,8 +302,8 @@ class NodeMemory:
                 len(one.data) for one in copy.staged.values() if one.piece.kind not in STAGED_ONCE
             )
         except Exception as error:  # noqa: BLE001
-            # Without a copy, recovery reads that part from storage.
-            # The ranks have overwritten it with a newer snapshot.
+            # Without a copy, recovery reads that part from storage. Nothing is reported if the
+            # ranks have meanwhile overwritten this snapshot with a newer one.
             if found.own is not None and not found.own.is_intact():
                 return
             if not self._is_failing:

@@ -1,5 +1,7 @@
-"""Collect what a follower's workers say at about the same time, so that the coordinator gets one
-message per node.
+"""Batch the messages of a follower's workers, so that the coordinator gets one message per node.
+
+For example, eight ranks announce their snapshots of a step within milliseconds of each other. The
+follower queues the announcements here, and sends one `Relay`.
 """
 
 from __future__ import annotations
@@ -15,8 +17,8 @@ from unbroken.core.protocol.messages import Ready, Refuse
 
 LINGER_S_PER_RANK = 10e-6
 MAX_LINGER_S = 1.0
-"""The wait for a node's other workers grows with the job, as does the coordinator's work that it
-saves.
+"""Limit on the wait for a node's other workers. The wait grows with the world size, because
+batching saves the coordinator more work in a larger job.
 """
 
 

@@ -3,6 +3,9 @@ without reading storage.
 
 Data-parallel replicas count as copies. With DDP or HSDP only the ranks' own state, such as their
 random state, is therefore transferred.
+
+A failure domain is a host, or the hosts with the same UNBROKEN_FAILURE_DOMAIN. The coordinator
+assigns the copies with `pair_up` and `divert`, and each node fetches its own with `copy_part`.
 """
 
 from __future__ import annotations
@@ -64,6 +67,8 @@ def pair_up(
 def _pair_up(domains: tuple[str, ...], risks: tuple[int, ...]) -> Mapping[int, int]:
     count = len(domains)
     ring = sorted(range(count), key=domains.__getitem__)
+    # With the nodes sorted by domain, each copies the one opposite it in the ring: four nodes in
+    # the domains A, A, B, B form the pairs 0-2 and 1-3.
     source_of = {node: ring[(position + count // 2) % count] for position, node in enumerate(ring)}
     stride = math.ceil(count / MAX_CANDIDATES)
     for holder in sorted(ring, key=lambda node: -risks[node]):
@@ -95,14 +100,15 @@ def divert(
     avoided: Collection[int],
     risks: Mapping[int, int] = _NO_RISKS,
 ) -> list[tuple[str, CopyPart]]:
-    """Give the copy of each avoided node to the safest node that can hold it as its second.
+    """Move the copies that avoided nodes would hold to other nodes.
 
-    An order stays if there is none.
+    Each goes to the safest node that can hold it as a second copy. If there is no such node, the
+    order is left as it is.
 
     Args:
         orders: One order for each node of a snapshot, with its agent, as `pair_up` assigns them.
         avoided: The first ranks of the nodes that are failing, or whose links are degraded.
-        risks: Those that `pair_up` was given.
+        risks: The same risk levels that `pair_up` was given.
     """
     if not orders or not avoided:
         return list(orders)
@@ -168,9 +174,9 @@ def unreplicated(
 
 
 class Buffers:
-    """Reuses the memory of the last copy that was dropped.
+    """Allocates the memory of peer copies, and reuses the buffer of the last copy that was dropped.
 
-    Fresh pages would cost as much as the transfer.
+    Touching fresh pages would take as long as the transfer itself.
     """
 
     def __init__(self) -> None:

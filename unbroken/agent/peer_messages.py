@@ -69,12 +69,16 @@ class LocalState(Struct, frozen=True, omit_defaults=True):
 
 
 class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
-    """A follower's state, sent when it changes. `ranks` are its connected workers.
+    """A follower's state, sent to the coordinator when it changes.
 
-    `not_rescued` and `interrupted` are for the successor of a coordinator that could no longer
-    journal those events. The second has them by their generation.
-    `heard` is set on a connection that the follower has opened again by itself, to the `number` of
-    the last `Deliver` that it had received.
+    Attributes:
+        ranks: The follower's connected workers.
+        not_rescued: Why its last rescue failed. It is repeated here for a new coordinator, because
+            the lost one may not have journalled it.
+        interrupted: The event with its ranks' results of an interrupted step, by generation. It is
+            repeated for the same reason.
+        heard: The `number` of the last `Deliver` that it has received. Set only on a connection
+            that the follower has reopened by itself.
     """
 
     host: str
@@ -143,9 +147,9 @@ class Report(Struct, frozen=True, kw_only=True):
     """The result of a task.
 
     Attributes:
-        holdings: For `Prepare`: the part's pieces and boxes.
+        holdings: For `Prepare`: the part's pieces, and the boxes (index ranges) of its shards.
         fingerprints: For `Prepare`: a digest for each set of nodes with which it shares replicas.
-        receipt: For `Write`.
+        receipt: For `Write`: the confirmation that the share is durable, which names its manifest.
         altered: A warning that the previous snapshot changed in memory after its commit.
         error: Why the task failed.
         is_poisoned: `error` names pieces with non-finite values.
@@ -205,9 +209,9 @@ class Relay(Struct, frozen=True, tag="relay"):
 
 
 class Deliver(Struct, frozen=True, tag="deliver"):
-    """Pass a message on to some of the follower's workers, or to all of them.
+    """Tells a follower to pass a message on to some of its workers, or to all if `ranks` is None.
 
-    Those to all have a `number`, which grows.
+    Messages to all workers are numbered, so that missed ones can be resent after a reconnection.
     """
 
     message: Committed | Failed | DamageFound | Verdict

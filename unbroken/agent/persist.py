@@ -65,7 +65,7 @@ IDLE_WAIT_S = 2.0
 
 @dataclass(frozen=True)
 class PersistJob:
-    """A held cut and its destination.
+    """A snapshot to write as a checkpoint, and its destination. Its slots are held meanwhile.
 
     `parts` maps the parts of the snapshot, in rank order, to the agents that hold them.
     """
@@ -140,8 +140,9 @@ class Persister:
             self._turn.notify()
 
     def stop(self, timeout_s: float) -> bool:
-        """End once journals are durable; False if the work in progress does not end in time (it
-        then ends with the process).
+        """Stop the thread once the journals are durable.
+
+        Returns False if its work does not end in time. That work then ends with the process.
         """
         with self._turn:
             self._ending = True
@@ -160,7 +161,8 @@ class Persister:
                 self._job = None
                 journals = list(self._unsynced.values())
                 self._unsynced = {}
-                # Read with the journals, so that none is handed over in between.
+                # Read this under the same lock, so that no journal is queued unnoticed before the
+                # thread ends.
                 is_ending = self._ending
             self._make_room()
             for journal in journals:
@@ -215,7 +217,7 @@ def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
     """
     failpoint("drain.begin")
     cut, rules = job.cut, folder.rules
-    # A rescue may leave this node no part.
+    # This node's part, in a list that is empty if other nodes have rescued all its ranks.
     own = [job.memory.source(SnapshotId.of(cut), source.rank) for source in cut.slots[:1]]
     committer = Committer(
         job.repository, folder.writer, folder.clock, check_lease=folder.check_lease
@@ -260,7 +262,8 @@ def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
         _note(job, MEMORY_ALTERED, text)
         print(f"memory altered: {text}", flush=True)
     try:
-        # Before the next ticket, so that no node reuses chunks that are about to be deleted (I2).
+        # Withdraw before the next checkpoint is planned, so that no node reuses chunks that are
+        # about to be deleted (I2).
         folder.withdraw(job.repository)
     except (OSError, UnbrokenError) as error:
         _collect_failed(job, error)
@@ -268,7 +271,7 @@ def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
 
 
 def try_sync(journal: LiveJournal) -> None:
-    """Make a journal durable if that can be done."""
+    """Make a journal durable. An error is logged, not raised."""
     try:
         journal.sync()
     except (OSError, UnbrokenError) as error:
@@ -328,9 +331,9 @@ def _receipts(reports: Iterable[Report]) -> list[Receipt]:
 
 
 def _compare_replicas(job: PersistJob, reports: Sequence[Report]) -> None:
-    """Raise Diverged if nodes disagree about a piece.
+    """Raise Diverged if the nodes' digests of a replicated piece differ.
 
-    Only then are lists of pieces fetched, to name it.
+    The nodes' lists of pieces are fetched only then, to name the pieces that differ.
     """
     odd = disagreements(report.fingerprints for report in reports)
     if not odd:
@@ -348,6 +351,8 @@ def _compare_replicas(job: PersistJob, reports: Sequence[Report]) -> None:
 
 
 def _collect_failed(job: PersistJob, error: Exception) -> None:
-    """The checkpoint itself is committed, and a later collection removes what is left."""
+    """Report that old checkpoints could not be deleted. The new checkpoint is committed all the
+    same, and a later deletion removes what is left.
+    """
     _note(job, COLLECT_FAILED, describe(error))
     print(f"old checkpoints could not be removed: {describe(error)}", flush=True)

@@ -1,4 +1,4 @@
-"""Open a follower's connection again, in a thread, because the link may be down for minutes."""
+"""Reconnect a follower to its coordinator in a thread, as the link may be down for minutes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ PAUSE_S = 0.5
 
 
 class Reconnection:
-    """Tries until the coordinator answers, its host refuses, or `cancel` is called.
+    """Tries to connect until the coordinator answers, its host refuses, or `cancel` is called.
+
+    A follower creates one when its connection breaks. A refusal means that the coordinator has
+    exited.
 
     Attributes:
         is_over: `take` has the result. `wake` is called when this is set.

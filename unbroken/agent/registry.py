@@ -1,6 +1,13 @@
-"""Track memory snapshots: which can be restored, which is persisted next, and the outcome of each.
+"""The coordinator's bookkeeping of memory snapshots: which can be restored, which is written to
+storage next, and what became of each.
 
-A cut is the set of all ranks' snapshots of one step and generation.
+For example, the ranks *announce* step 100 as a checkpoint. Once every rank's snapshot is in memory,
+they form a cut. `settle` then *holds* the cut, so that no rank overwrites its slots, and gives it
+to the persist thread (*draining*). `drained` records the result, and tells the workers.
+
+A snapshot's *fate* is "committed", "failed", "superseded" (a newer one came first) or "abandoned"
+(a rank left before it had taken its snapshot). A *base* is a snapshot from which a generation has
+resumed.
 """
 
 from __future__ import annotations
@@ -48,8 +55,8 @@ SYNC_LINES = 256
 
 RESTART_S = 30.0
 FIRST_STEP_S = 5.0
-"""After a failure, a memory snapshot is written once the job has restored it and made a step. It
-waits at most this long for each.
+"""After a failure, the write of a memory snapshot waits until the job has restored it (at most
+RESTART_S) and made a step (at most FIRST_STEP_S), so that it does not slow the restart.
 """
 
 SYNC_INTERVAL_S = 5.0
@@ -65,9 +72,9 @@ MAX_RETRY_S = 15.0
 
 
 class Stamp(NamedTuple):
-    """Sorts from old to new.
+    """Identifies a cut, and sorts from old to new. `stamp[:2]` is its step and generation.
 
-    A step may have an early snapshot, one at its boundary, and one more that is to be kept.
+    One step may have an early snapshot, one at its boundary, and a third that is a milestone.
     """
 
     step: int
@@ -91,7 +98,8 @@ class _Retry(NamedTuple):
 class SnapshotRegistry:
     """The slots, journals and persist queue of one run.
 
-    `tell` broadcasts to all workers. Use only from the event loop.
+    The coordinator calls `settle` whenever slots, inventories or workers have changed. `tell`
+    broadcasts to all workers. Only the event loop may use this object.
     """
 
     def __init__(
@@ -104,6 +112,7 @@ class SnapshotRegistry:
         self.table = ClusterTable(NodeMemory(folder.clock, wake))
         self.receipts = ReceiptBox(wake)
         self.local = LocalRounds(self.table.inventories, folder.clock)
+        # True if this agent has planned the job's first attempt.
         self.witnessed = False
         self.is_vacating = False
         """The next start needs the slots' memory, so their snapshots are dropped once the newest is
@@ -194,13 +203,17 @@ class SnapshotRegistry:
         return stopped
 
     def cuts(self) -> list[MemoryCut]:
-        """Cuts that a start may use, newest first: whole, and with every step up to theirs in the
-        journal.
+        """Return the cuts that a start may use, newest first. They are complete, and the journal
+        has every step up to theirs.
         """
         return [cut for cut in self.table.cuts() if self._covered(cut) and not self._has_rival(cut)]
 
     def open(self, journal: LiveJournal, base: MemoryCut | None = None) -> None:
-        """A generation has been opened, from `base` if that is in memory. What is newer is gone."""
+        """Switch to a new generation, and discard the snapshots after the step from which it
+        resumes.
+
+        `base` is the memory snapshot that it has restored, if any.
+        """
         if base is not None and base.early:
             self._stored_early.add(_stamp(base)[:2])
         self.table.discard_after(journal.generation.base_step)
@@ -242,7 +255,7 @@ class SnapshotRegistry:
         self.settle()
 
     def forget(self) -> None:
-        """The run is gone: nothing in memory belongs to what is in the folder now."""
+        """Discard all snapshots and journals, because the run folder was replaced or released."""
         self.table.discard_after(-1)
         self.witnessed = False
         self.table.inherited = -1
@@ -260,7 +273,7 @@ class SnapshotRegistry:
         self.settle()
 
     def drop(self, cut: MemoryCut) -> None:
-        """A cut turned out to be bad."""
+        """Discard a cut that a start could not restore."""
         self.table.drop(cut)
         self.settle()
 
@@ -298,8 +311,8 @@ class SnapshotRegistry:
         self._has_closed |= CLOSED.name in events
         if not self._has_lost_rank and (self._has_closed or self.last_applied != self._base_step):
             self._restart_ends_s = None
-        # without "continued" on disk, the steps that it takes over from the previous journal would
-        # count as lost
+        # Until a "continued" event is on disk, the steps that it takes over from the previous
+        # journal would count as lost.
         is_urgent = bool(events & {CLOSED.name, CONTINUED.name})
         if self._unsynced >= SYNC_LINES or is_urgent:
             self._unsynced = 0
@@ -357,7 +370,9 @@ class SnapshotRegistry:
             self.settle()
 
     def write_final_again(self) -> None:
-        """Try the newest failed write again, and through an outage: the run has ended with it."""
+        """Retry the newest failed write, and keep retrying during an outage, because it is the
+        run's last checkpoint.
+        """
         failed = (stamp for stamp in self._held if self._fates.get(stamp) == "failed")
         if (stamp := max(failed, default=None)) is not None:
             self._final = stamp
@@ -365,15 +380,16 @@ class SnapshotRegistry:
             self.settle()
 
     def expect_restart(self) -> None:
-        """Leave the cores and the storage to a restart.
+        """Postpone the write that a failure triggers, so that the restart has the cores and the
+        storage.
 
-        Call before `settle` hears of a lost rank. Checkpoints that are due go on.
+        Call before `settle` hears of a lost rank. Checkpoints that are due are still written.
         """
         if not self._has_lost_rank and not self._has_closed:
             self._restart_ends_s = self._folder.clock.monotonic() + RESTART_S
 
     def ranks_returned(self) -> None:
-        """The ranks that `settle` has heard of were only cut off, and are back."""
+        """Record that the ranks that were reported as gone were only cut off, and are back."""
         self._has_lost_rank = False
         self._restart_ends_s = None
 
@@ -477,11 +493,13 @@ class SnapshotRegistry:
         step = outcome.cut.point.last_boundary
         generation = outcome.cut.generation
         milestone = outcome.cut.milestone
+        # A failure is not reported if the snapshot is no longer wanted: its run is gone, a restart
+        # has gone back to an earlier step, or (below) its write was cancelled.
         left_behind = outcome.cut is self._forgotten or (
             generation < self.generation and outcome.cut.step > self._base_step
         )
-        # a save that spanned a restart may have failed with a lost node, whose share can now be
-        # written from its copy
+        # A write that spanned a restart may have failed because a node was lost. It is tried again,
+        # since that node's share can be written from its peer copy.
         is_retried = (
             self._submitted_in < self.generation
             and self._is_base(_stamp(outcome.cut))
@@ -597,15 +615,17 @@ class SnapshotRegistry:
             self._unprotected = structs.replace(self._unprotected, since=step)
 
     def _covered(self, cut: MemoryCut) -> bool:
+        """Return True if the journal has every step up to the cut's, and the cut is not one that a
+        lost coordinator had already committed or superseded.
+        """
         if cut.generation == self.table.inherited and cut.step <= self._inherited_after:
             return False
         journal = self._journals.get(cut.generation)
         return journal is not None and cut.step <= journal.last_applied
 
     def _has_rival(self, cut: MemoryCut) -> bool:
-        """Return True if the other snapshot of this step is the one in storage.
-
-        A generation has only one root for each step.
+        """Return True if a step has both an early snapshot and one at its boundary, and the other
+        one is the one in storage. A generation has only one state root for each step.
         """
         stamp = _stamp(cut)
         if stamp[:2] in self._stored_early:
@@ -623,7 +643,8 @@ class SnapshotRegistry:
         The previous cut is kept until the newest one can survive the loss of a node (I15).
         """
         wanted = {_stamp(self._draining): self._draining} if self._draining is not None else {}
-        # A memory snapshot does not replace it.
+        # The newest cut that was announced as a checkpoint. A later memory-only cut does not
+        # replace it. `owed` has it, and every other cut that must still be written.
         next_checkpoint = max(self._announced.intersection(map(_stamp, cuts)), default=None)
         owed = {
             stamp
@@ -675,7 +696,8 @@ class SnapshotRegistry:
     def _choose_in_transit(self, unheld: Sequence[MemoryCut], num_held: int) -> MemoryCut | None:
         """Return the cut to hold for its peer copies, if that leaves a slot for a checkpoint.
 
-        It stays the same until they are finished, or newer ones could overtake every copy.
+        The choice stays the same until those copies are finished. Otherwise a newer snapshot could
+        replace each one before its copies are complete.
         """
         uncopied = list(filter(self._needs_copies, unheld))
         if not uncopied or num_held + 1 >= self.table.num_slots:
@@ -683,7 +705,9 @@ class SnapshotRegistry:
         return self.in_transit if self.in_transit in uncopied else uncopied[0]
 
     def _is_for_disks(self, cut: MemoryCut) -> bool:
-        """The local disks get a snapshot together with its peer copies."""
+        """Return True if a cut may be written to the local disks. Its peer copies must be finished,
+        because they are written with it.
+        """
         is_ahead = cut.step > max(self._base_step, self._last_committed or 0)
         is_current = cut.generation == self.generation and not cut.early
         return is_ahead and is_current and not self._needs_copies(cut)
@@ -706,8 +730,9 @@ class SnapshotRegistry:
         stamp = _stamp(cut)
         if self._folder.rules.persists_all or stamp in self._announced or stamp in self._fates:
             return False
-        # The restart needs the newest, and an unheld slot that was lent for a rescue would be
-        # closed. The rescue needs the slot of one that was in transit.
+        # After a failure, the newest cut is held: the restart needs it, and an unheld slot that was
+        # lent for a rescue would be closed. An older cut that still lacks its peer copies is not
+        # held, because the rescue needs its slot.
         if self._has_lost_rank:
             return cut is not newest and self._needs_copies(cut)
         if writing:
@@ -718,6 +743,7 @@ class SnapshotRegistry:
         return self._folder.rules.peer_bytes_per_s > 0 and self.table.needs_copies(cut)
 
     def _next(self) -> MemoryCut | None:
+        """Return the held cut to write next: the oldest that must be stored, or else the newest."""
         waiting = [
             cut
             for stamp, cut in self._held.items()
@@ -759,7 +785,10 @@ class SnapshotRegistry:
         )
 
     def _yields_to_restart(self, stamp: Stamp) -> bool:
-        """Only a snapshot that is persisted because of a failure does, and only to one restart."""
+        """Return True if this snapshot's write should wait for the restart in progress.
+
+        Only a snapshot that is written because of a failure waits, and only for one restart.
+        """
         if self._restart_ends_s is None:
             return False
         if self._has_lost_rank:

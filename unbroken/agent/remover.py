@@ -18,9 +18,10 @@ Report = Callable[[Exception], None]
 
 
 class Remover:
-    """The persist thread calls `expect` before it reports a commit, and `start` afterwards.
+    """Deletes the files of the checkpoints that the log has withdrawn, that is, no longer keeps.
 
-    Any thread may wait or cancel.
+    The persist thread calls `expect` before it reports a commit, and `start` afterwards. Any thread
+    may wait or cancel.
     """
 
     def __init__(self) -> None:

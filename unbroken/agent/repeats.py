@@ -1,6 +1,8 @@
-"""Leave out the long fields of a message that its connection has just carried.
+"""Shorten the messages between agents, by omitting long fields that have not changed.
 
-They rarely change from one checkpoint to the next.
+For example, each checkpoint's tasks list the same nodes. From the second task on, the sender puts a
+placeholder in `parts`, and the receiver fills in the list that it got last. `network.py` applies
+this to every connection.
 """
 
 from __future__ import annotations
@@ -17,14 +19,14 @@ from unbroken.checkpoint.protocol import Holdings
 M = TypeVar("M")
 
 _OMITTED: dict[str, Any] = {"parts": (), "placement": b"=", "holdings": Holdings(b"", ())}
-"""Values that these fields never have otherwise.
+"""The placeholders: values that these fields never have otherwise.
 
-A placement is empty if one node writes all, as after a rescue.
+An empty placement cannot be one, because it means that one node writes all, as after a rescue.
 """
 
 
 class Repeats:
-    """One end of one direction of a connection.
+    """Remembers the last value of each long field, at one end of one direction of a connection.
 
     Use a new one if a message that it has shortened could not be sent.
     """
@@ -73,5 +75,5 @@ class Repeats:
 
 @lru_cache(1024)
 def _shared(holdings: Holdings) -> Holdings:
-    """Return an equal object that other nodes may share, since replicas report the same."""
+    """Return one shared object for equal holdings, which all replicas of a node report."""
     return holdings

@@ -55,7 +55,11 @@ class _Interrupted(Exception):
 
 
 class Copier:
-    """Replicates one run in its own thread. Call `go_on` whenever there may be new work."""
+    """The coordinator's thread that copies a run's checkpoints to `copy_to`, such as a bucket.
+
+    Call `begin` for each generation, `go_on` after each commit, and `finish` when training has
+    ended.
+    """
 
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder
@@ -162,6 +166,7 @@ class Copier:
             if self._is_refused:
                 continue
             try:
+                # `|` does not short-circuit, so archiving gets a turn after each copy.
                 while (self._copy_next() or self._transfer_next()) | self._archive_next():
                     self._error = ""
                     self._pause_s = FIRST_PAUSE_S
@@ -228,7 +233,10 @@ class Copier:
         return commit is not None
 
     def _pause_archiving(self) -> None:
-        """Copy a new checkpoint. Archiving gets as much time as that takes, or it could starve."""
+        """Interrupt the archiving to copy a new checkpoint, if there is one.
+
+        After a copy of 30 s, archiving runs undisturbed for 30 s, so that copies cannot starve it.
+        """
         if self._ending:
             raise CopyCancelled
         if self._at_once:

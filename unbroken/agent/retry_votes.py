@@ -1,6 +1,7 @@
-"""Decide whether to retry a failed step in place.
+"""Count the ranks' votes on retrying a failed step in place, for `arbiter.py`. This does no I/O.
 
-Every rank must report, with `Refuse`, that it applied nothing. No I/O is done here.
+The retry is allowed only if every rank reports, with `Refuse`, that it has applied nothing. It is
+denied if a rank has applied the step, is gone, or does not vote in time.
 """
 
 from __future__ import annotations
@@ -77,8 +78,8 @@ class RetryVotes:
             return self._deny(
                 f"ranks refused different attempts: {self._open[1:]} and {attempt[1:]}"
             )
-        # Only the first and the last vote visit all ranks. One that goes in between is reported to
-        # `left`.
+        # Only the first and the last vote check that all ranks are connected. `left` handles a rank
+        # that disconnects in between.
         if is_first or len(self._reasons) >= world_size:
             absent = min(self._why_gone, default=None)
             if absent is None:

@@ -99,7 +99,9 @@ class Server:
 
     @property
     def keepers(self) -> list[int]:
-        """Return the watched processes that are alive and have no connection."""
+        """The pids of the live *keepers*: processes, such as the launcher that will restart the
+        workers, that keep the agent alive without being connected to it.
+        """
         return [pid for pid, client in self._processes.values() if client is None]
 
     @property

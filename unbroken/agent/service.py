@@ -83,6 +83,7 @@ class NodeAgent(ABC):
         self._lonely_since: float | None = self._clock.monotonic()
         self._ending_since: float | None = None
         self._serve_until_s = 0.0
+        # True while the launcher waits for this agent to exit.
         self._is_awaited = False
         self._is_leaving = False
         self._board = m.Posted(time_s=0.0, waiting=None)
@@ -135,8 +136,8 @@ class NodeAgent(ABC):
 
     @abstractmethod
     def _vacate(self) -> None:
-        """Close the slots that the table has taken back, as soon as the restart can do without
-        them.
+        """Free the slots' memory for a job that has run out of it, as soon as the restart can do
+        without their snapshots.
         """
 
     @abstractmethod
@@ -225,6 +226,11 @@ class NodeAgent(ABC):
         return SHORT_TICK_S if hurry else min(TICK_S, self._watchdog.patience_s)
 
     def _is_over(self) -> bool:
+        """Return True when the event loop should end.
+
+        The agent exits when it was told to, or when no worker, launcher or keeper has needed it for
+        LINGER_S. It first waits, within limits, for the last checkpoint and for its copy.
+        """
         now = self._clock.monotonic()
         # The supervisor of an attached command stays connected until its launcher has exited.
         roles = ("worker",) if self._is_awaited else ("worker", "launcher")
@@ -261,7 +267,7 @@ class NodeAgent(ABC):
     # Clients
 
     def _warn(self, text: str) -> None:
-        """Report a part that is turned off. Only workers write to the user's terminal."""
+        """Tell the user that a feature is off. Only workers write to the user's terminal."""
         say(text)
         for rank in self._server.ranks[:1]:
             self._server.tell(
@@ -317,7 +323,8 @@ class NodeAgent(ABC):
             self._worker_left(client.rank, "")
 
     def _hello(self, client: Client, message: m.Hello) -> None:
-        # Slurm signals the agent too, and ends the step with a launcher that does not wait for it.
+        # An exiting agent still admits a launcher, which can then wait for it. Slurm signals the
+        # agent too, and would end the job step as soon as the launcher has exited.
         if self._ending_since is not None and message.role != "launcher":
             raise Refused(
                 f"the agent of {self._directory} (process {os.getpid()}) is exiting: try again in "
@@ -338,6 +345,9 @@ class NodeAgent(ABC):
         client.send(m.Welcome(pid=os.getpid(), directory=self._directory, agent_id=self._id))
 
     def _make_room(self, client: Client, message: m.Hello) -> None:
+        """Drop the connections that conflict with a new worker: those with its rank, or with
+        another world size. Raises Fenced if such a worker is another process that is still alive.
+        """
         if not 0 <= message.rank < message.world_size:
             raise ValueError(
                 f"rank {message.rank} of {message.world_size} ranks: must be at least 0 and less "
@@ -417,7 +427,7 @@ class NodeAgent(ABC):
         is_own = client.pid > 0 and message.keeper_pid in self._server.keepers
         if not is_own or self._server.ranks:
             raise Refused("this agent serves another launcher")
-        # Its node has no ranks, so no worker will ask for the snapshots.
+        # The launcher's node has no ranks, so no worker will ask for the snapshots.
         if client.role == "launcher":
             self._server.forget_keeper(message.keeper_pid)
         self._retire()
@@ -458,5 +468,5 @@ def only_workers(client: Client) -> None:
 
 
 def say(text: str) -> None:
-    """One line of the agent's log."""
+    """Write one line to the agent's log."""
     print(f"{SystemClock().utc()} {text}", flush=True)

@@ -70,7 +70,7 @@ class StartHandler:
         self._tried.clear()
         self._request = message
         self._followers = frozenset(followers)
-        # This job can only get the newest step from the disk.
+        # If this job cannot restore the newest snapshot from memory, stop postponing its write.
         if self._cuts()[:1] != self._registry.cuts()[:1]:
             self._registry.end_restart()
         writing = self._registry.persisting
@@ -137,6 +137,9 @@ class StartHandler:
         )
 
     def _needs_on_disk(self, cut: MemoryCut) -> bool:
+        """Return True if the start must wait for the write of `cut`, because the job needs the
+        slots' memory, or cannot restore that snapshot from it.
+        """
         has_several_nodes = bool(self._request.followers) or len(cut.slots) < cut.world_size
         return self._registry.is_vacating or (has_several_nodes and cut not in self._cuts())
 
@@ -192,6 +195,8 @@ class StartHandler:
         if is_behind and self._local.is_on:
             self.search = LocalSearch(self._folder.newest_generation.nonce, plan.step)
             self._local.offer(self.search)
+        # The plan is provisional if the local disks, or for a new coordinator the followers'
+        # memory, may have a later step. Rank 0 then sends `Replan` once all followers have joined.
         may_catch_up = self.search is not None or (is_successor and plan.source == "disk")
         client.send(structs.replace(self._located(plan), is_provisional=is_behind and may_catch_up))
 

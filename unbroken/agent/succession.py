@@ -16,12 +16,12 @@ from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.ports import SystemClock
 
 MIN_GAP_S = 0.3
-"""Between two syncs, so that short steps do not flood the file server."""
+"""The shortest pause between two syncs, so that short steps do not flood the file server."""
 
 OPEN_S = 1.4
-"""How long one check of the file covers the syncs that follow.
+"""How long the journal's file stays open for further syncs before it is checked again.
 
-It is shorter than any silence after which a successor continues the journal.
+This is shorter than any silence after which a successor would continue the journal.
 """
 
 

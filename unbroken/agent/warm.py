@@ -28,7 +28,9 @@ _POLL_S = 60.0
 
 
 class NewRanks(Struct, frozen=True, tag="new_ranks"):
-    """This node has got `ranks` in the running `job`, whose run is in `directory`."""
+    """Tells a warm agent that its node has been given `ranks` in the running `job`, whose run
+    folder is `directory`.
+    """
 
     directory: str
     job: str
@@ -123,7 +125,8 @@ def wait_until_claimed(launcher_pid: int, fetch: Callable[[NewRanks], None]) -> 
 
 
 def _adopt(order: _Order, connection: socket.socket) -> list[str] | None:
-    # It would import other modules.
+    # With another interpreter or PYTHONPATH, a new agent would import other modules than this one
+    # has.
     if (order.python, order.env.get("PYTHONPATH")) != (sys.executable, environment("PYTHONPATH")):
         return None
     os.environ.clear()

@@ -1,4 +1,4 @@
-"""Watch this node's ranks.
+"""Watch this node's ranks for hangs.
 
 When they are late, sample them. When the job hangs, collect their stacks, report it and end the
 workers.
@@ -92,7 +92,8 @@ class Watchdog:
     def __init__(self, journal: EventSink, folder: RunFolder, clock: Clock) -> None:
         self.facts: dict[str, Any] = {}
         self.stall: Stall | None = Stall()
-        # Begins one, and yields the seconds to wait until it is over.
+        # Begins a rescue, and yields the seconds to wait until it is over. The default, `tuple`,
+        # does nothing.
         self.rescue: Callable[[], Iterable[float]] = tuple
         self._journal = journal
         self._folder = folder
@@ -167,7 +168,7 @@ class Watchdog:
     def obey(self, alarm: Alarm | None, *, is_default: bool = False) -> None:
         """Act on an alarm if it names a rank of this node.
 
-        The node that `is_default` acts on one that names none.
+        With `is_default`, which the coordinator passes, also act on an alarm that names no rank.
         """
         if alarm is None or alarm == self._obeyed or self._sounding is not None:
             return
@@ -300,8 +301,10 @@ class Watchdog:
     def _locate(
         self, diagnosis: Diagnosis, rank: WatchedRank, dump: str, stacks: dict[str, str]
     ) -> Generator[float, None, Diagnosis]:
-        """Add the line of a rank that could not answer, or of the loader's worker that it waits
-        for. Those workers join `stacks`.
+        """Return the diagnosis with the source line at which a stuck or frozen rank stands.
+
+        If the rank waits for its DataLoader, use the line of the loader's worker instead, and add
+        those workers' stacks to `stacks`.
         """
         stack = parse_dump(dump)
         found = ""

@@ -31,13 +31,15 @@ from unbroken.diagnosis.stacks import parse_dump
 MAX_SAMPLE_BYTES = 128 << 10
 
 OWN_SHARE = 0.01
-"""A main thread that uses this share of a core works.
+"""A rank counts as working if its main thread uses more than this share of a core.
 
-One that polls a hundred times a second uses less.
+A thread that polls a hundred times a second uses less.
 """
 
 HELPERS_SHARE = 0.1
-"""The same for its other threads and its children, among which are trackers that never rest."""
+"""The same threshold for a rank's other threads and its children. It is higher, because experiment
+trackers among them never rest.
+"""
 
 MIN_CPU_S = 0.025
 """More than two ticks of the kernel's accounting."""
@@ -87,12 +89,15 @@ def is_busy(before: Usage, now: Usage, seconds: float, *, may_await_child: bool)
 class WatchedRank:
     """What the watchdog knows of one rank's progress. No method blocks.
 
+    The watchdog calls `look` at every check. While the rank is late, it alternates `ask` and
+    `examine` to sample the rank's stack.
+
     Attributes:
-        idle_s: For how long it has made no mark.
+        idle_s: The time since the rank's last heartbeat.
         stall: What it was doing at the last two samples. None until there are two.
-        pause_s: The longest time without a mark after which it has finished a step. None until that
-            was an evaluation or save.
-        warm_up_s: The longest time without a mark in its first steps. None until they are over.
+        pause_s: The longest gap between heartbeats after which it has finished a step. None until
+            it has been through an evaluation or save.
+        warm_up_s: The longest gap between heartbeats in its first steps. None until they are over.
     """
 
     def __init__(self, hello: Hello, pid: int, watch: Watch, times: tuple[float, ...]) -> None:
@@ -165,6 +170,8 @@ class WatchedRank:
         self._sample = answer or self._without_answer()
         usage, is_first = self._read_usage(), self._usage is None
         since_s, earlier = self._usage or (now_s, usage)
+        # Children's work counts only if the rank is in the standard library, as when it waits on a
+        # queue, or if its stack is unknown.
         may_await_child = not self._sample.stack or self._sample.stack[0].is_standard
         has_worked = is_busy(earlier, usage, now_s - since_s, may_await_child=may_await_child)
         # Inside a step, a tracker's uploads must not hide a hang.
@@ -174,7 +181,8 @@ class WatchedRank:
             self._usage = now_s, usage
         if not is_first:
             evidence = self._evidence(before, has_worked)
-            # It stays named, because the rank moves on only a moment after the link is back.
+            # Keep naming a silent peer, because the rank moves on only a moment after the link is
+            # back.
             peer = self.stall.unanswering if self.stall is not None else ""
             if evidence.state == "waiting":
                 peer = peer or unanswering_peer(self.pid)
@@ -222,7 +230,8 @@ class WatchedRank:
             and known.state == evidence.state == "working"
             and known.task == evidence.task
         ):
-            # Its place changes all the time, and each change would be a message to the coordinator.
+            # Keep the old evidence. A working rank's source line changes all the time, and each
+            # change would cost a message to the coordinator.
             return known
         return evidence
 

@@ -1,9 +1,10 @@
-"""Let a checkpoint's write give way: it pauses while the script saves its own files, and ends when
-a newer snapshot replaces it.
+"""Make a checkpoint's write give way. It pauses while the script saves its own files, and is
+cancelled when the run's last snapshot replaces it.
 
-A script announces its save with a shared lock on a file next to the agent's socket. That needs no
-connection, and a kill releases it. If the disk has no room for both, the write ends instead. The
-script then waits on a second lock until the space is free again.
+The script's process announces its save (`own_save`) with a shared lock on a file next to the
+agent's socket. That needs no connection, and a kill releases the lock. If the disk has no room for
+both, the agent's write ends instead of pausing. The script then waits on a second lock until the
+space is free again.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ OUTAGES = (OSError, StoreError, StorageFailed)
 
 
 class WriteGate:
-    """The threads that write a node's packs pass it before each chunk.
+    """Pauses or cancels a node's checkpoint write. Writers call `wait` before each chunk.
 
     Attributes:
         path: The agent's `lock_path`.
@@ -103,7 +104,7 @@ class WriteGate:
         while snapshot != self.cancelled:
             if not self._is_script_saving():
                 return
-            # A paused write would keep what it has written.
+            # Fail instead of pausing, because a paused write would keep the space that it has used.
             if self.space is not None and self.space.is_short():
                 raise SaveFailed(
                     "the disk is nearly full, so the write has given way to the script's own save"

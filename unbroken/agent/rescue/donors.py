@@ -1,4 +1,8 @@
-"""Decide which live rank writes which rank's snapshot."""
+"""Decide which live rank, the *donor*, writes which rank's snapshot in a rescue.
+
+For example, rank 3 of a DDP job has died. Ranks 0 to 2 write their own snapshots. One of them also
+writes rank 3's, from its own weights and rank 3's step record. `NodeRescue` calls `assign`.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +29,8 @@ def assign(
     records: Mapping[int, StepPart],
     answers: Mapping[int, Held],
 ) -> Assignment:
-    """Give each rank to itself if it holds the boundary, and otherwise to the replica with the
-    least work.
+    """Choose a donor for each `needed` rank: the rank itself if its live state is still that of
+    `point`, and otherwise the replica with the fewest snapshots to write.
 
     Args:
         point: What to rescue.

@@ -63,7 +63,9 @@ class WardQuestion:
 
 
 class Guardian:
-    """This node's place in the ring. Call its methods from the event loop, which `wake` wakes.
+    """Sends this node's step records to its guardian, and keeps those of its ward.
+
+    `NodeRescue` calls its methods from the event loop, which `wake` wakes.
 
     Attributes:
         kept: The records of the ward's ranks.

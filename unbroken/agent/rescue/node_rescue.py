@@ -200,6 +200,11 @@ class NodeRescue:
             self._journal.write_events([interrupted_event(*one) for one in sorted(by_step.items())])
 
     def _save(self, point: StepPoint, began_s: float) -> Iterator[None]:
+        """Have the live ranks write the snapshots of `point`, and journal the result.
+
+        `Hold` stops their optimizers, `assign` chooses the donors, and `Give` has them write. If
+        any rank has no donor, nothing is written. An empty `Give` only lets a rank go on.
+        """
         guardian = (
             self._guardian if self._guardian is not None and self._guardian.is_paired else None
         )
@@ -252,7 +257,8 @@ class NodeRescue:
             rank for donor, ranks in orders.items() for rank in ranks if rank != donor
         )
         has_lost_rank |= any(rank not in self._ranks for rank in needed)
-        # The other nodes would all say the same.
+        # Only node 0, and nodes with a lost rank or a refusal, journal the result. The other nodes
+        # would all say the same.
         if (needed or reasons) and (
             0 in self._ranks or has_lost_rank or any(one.refusal for one in given.values())
         ):
@@ -287,7 +293,7 @@ class NodeRescue:
         self, guardian: Guardian, question: WardQuestion, began_s: float
     ) -> Iterator[None]:
         def is_known() -> bool:
-            # The launcher has waited for it already.
+            # Do not wait for a ward whose ranks the launcher has already reported as dead.
             is_lost = bool(self._gone) and guardian.kept.keys() <= set(self._gone)
             return is_lost or question.is_alive or question.left_out.done()
 
@@ -357,7 +363,8 @@ class NodeRescue:
     # Answers
 
     def _enlist(self, client: Client, message: Enlist) -> None:
-        # The folder may have been replaced.
+        """Register a rank's rescue thread, and send it the file for its step records."""
+        # Compare the run too: in a replaced folder, the generation's number may be the same.
         if (message.run_id, message.generation) != (self._run_id, self._generation):
             self.close()
             self._table.end_loans()

@@ -28,7 +28,8 @@ _HEADER = struct.Struct("<Q16sQ16s")
 
 
 class StepPart(Struct, frozen=True, array_like=True):
-    """What a rank writes at each boundary, and `early` before an evaluation.
+    """The part of a step record that a rank writes anew at each boundary, or with `early`, before
+    an evaluation.
 
     Attributes:
         likeness: Equal on ranks whose large state has the same layout and the same sampled values.
