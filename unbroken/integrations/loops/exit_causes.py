@@ -43,7 +43,7 @@ def why_true(site: Site, condition: ast.expr, frame: FrameType) -> Why | None:
         return None
     names = frame.f_globals | dict(frame.f_locals)
     function = _evaluate(call.func, names)
-    code = getattr(function, "__code__", None)
+    code = getattr(_undecorated(function), "__code__", None)
     if code is None or code.co_filename not in SOURCES:
         return None
     pauses, ends = reasons_to_return(SOURCES[code.co_filename], code)
@@ -102,13 +102,20 @@ def _evaluate(node: ast.expr, names: dict[str, Any]) -> Any:
         return _UNKNOWN
 
 
+def _undecorated(function: Any) -> Any:
+    """Return the function below a method, and below decorators such as `torch.no_grad()`."""
+    function = function.__func__ if inspect.ismethod(function) else function
+    return inspect.unwrap(function) if inspect.isfunction(function) else function
+
+
 def _names_in_call(function: Any, call: ast.Call, names: dict[str, Any]) -> dict[str, Any]:
     """Return what the names in a function stood for when this call of it began."""
-    inner = function.__globals__ | dict(inspect.getclosurevars(function).nonlocals)
-    inner |= dict.fromkeys(function.__code__.co_varnames, _UNKNOWN)
+    plain = _undecorated(function)
+    inner = plain.__globals__ | dict(inspect.getclosurevars(plain).nonlocals)
+    inner |= dict.fromkeys(plain.__code__.co_varnames, _UNKNOWN)
     is_unpacked = any(isinstance(one, ast.Starred) for one in call.args)
     if not is_unpacked and all(one.arg for one in call.keywords):
-        bound = inspect.signature(getattr(function, "__func__", function)).bind(
+        bound = inspect.signature(plain).bind(
             *([function.__self__] if inspect.ismethod(function) else []),
             *(_evaluate(one, names) for one in call.args),
             **{str(one.arg): _evaluate(one.value, names) for one in call.keywords},

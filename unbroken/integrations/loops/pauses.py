@@ -109,9 +109,8 @@ def reasons_to_return(
     """
     pauses: list[ast.expr] = []
     ends: list[ast.expr | None] = []
-    for scope in source.interpreted_scopes:
-        if not isinstance(scope, ast.FunctionDef) or scope.lineno != code.co_firstlineno:
-            continue
+    scope = source.scope_of(code)
+    if isinstance(scope, ast.FunctionDef) and scope in source.interpreted_scopes:
         results = [node for node in own_nodes(scope) if isinstance(node, ast.Return)]
         for reason in _reasons(results, source, scope, 0):
             if reason is not None and _is_external(reason, source, scope, 0):

@@ -96,6 +96,20 @@ LOOPS = {
         """,
         7,
     ),
+    "in a decorated function": (
+        """
+        class Limits:
+            @staticmethod
+            @torch.no_grad()
+            def should_stop(step, last=14):
+                return (folder / "stop").exists() or step >= last
+        for step in range(99):
+            train(step)
+            if Limits.should_stop(step):
+                break
+        """,
+        7,
+    ),
     "in a method whose result a flag takes": (
         """
         class Limits:
