@@ -1,4 +1,8 @@
-"""The pieces that a node has fetched from other nodes for a restore, once for all its ranks.
+"""The agent's cache of the pieces that it fetches from other nodes for a restore.
+
+The ranks of a new node often need the same weights. The agent downloads each piece once, and the
+ranks map its memory file. It may also guess the pieces and download them while the workers still
+run their set-up, which is an *early fetch* (`early_fetch.py`).
 
 A piece is found by its checksum, and a rank takes that from the step that was planned. Pieces of
 another step are therefore never used unless they are equal, as frozen weights are (I5). The rank
@@ -28,17 +32,21 @@ if TYPE_CHECKING:  # a single node does not load the HTTP server
     from unbroken.snapshot.transfer import PeerSource
 
 NO_RANK = -1
-"""Asks in an early fetch."""
+"""Stands for the rank in an early fetch, which no rank has asked for."""
 
 _ALIGN_BYTES = 64
 
 Order = tuple[PieceToFetch, tuple[SnapshotPart, ...]]
-"""A piece, and the parts that hold it."""
+"""A piece to fetch, and its sources. Each is one node's part of the snapshot, with its address."""
 
 
 @dataclass
 class _Place:
-    """`rank` is the first that has asked for the piece."""
+    """Where a piece lies in the memory file, and whether its download has ended and succeeded.
+
+    `rank` is the first that has asked for the piece. For the other ranks it `is_shared`: they count
+    it as read from memory, and not from a peer.
+    """
 
     offset: int
     rank: int
@@ -149,7 +157,8 @@ class FetchedPieces:
         with contextlib.ExitStack() as stack:
             opened = stack.enter_context(peer_sources(secret, snapshot, parts)) if parts else []
             sources: dict[SnapshotPart, PeerSource] = dict(zip(parts, opened, strict=True))
-            # A silent holder would cost each request of a restore its timeout.
+            # Skip the holders that have failed before, unless all have. A silent one would
+            # otherwise cost each request of a restore its timeout.
             usable = {
                 holders: tuple(
                     sources[one] for one in holders if (snapshot, one) not in self._failed

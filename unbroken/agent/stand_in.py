@@ -1,6 +1,9 @@
-"""Coordinate one commit in place of a lost coordinator. See `last_commit.py`.
+"""Commit one last checkpoint in place of a lost coordinator.
 
-The followers write their shares as for any checkpoint, and the lost node's from its copy.
+If a job stops after it has lost the node of rank 0, no new coordinator saves the snapshots in the
+other nodes' memory. The first follower to put its address into the run folder then becomes the
+*stand-in*, and all followers connect to it, including its own node (`last_commit.py`). They write
+their shares as for any checkpoint. The lost node's share is written from its peer copy.
 """
 
 from __future__ import annotations
@@ -30,10 +33,11 @@ GATHER_S = 10.0
 """How long the stand-in waits for the other nodes, whose launchers stop at the same time."""
 
 _Parts = dict[SnapshotPart, str]
+"""The nodes' parts that make up one snapshot, each with the agent that holds it."""
 
 
 class StandIn:
-    """Hears the followers that connect to `socket`. Use it from one thread."""
+    """Acts as the coordinator of the followers that connect to `socket`. Use it from one thread."""
 
     def __init__(self, folder: RunFolder, socket: ListeningSocket, memory: NodeMemory) -> None:
         self._folder = folder
@@ -47,8 +51,9 @@ class StandIn:
     def commit(self, expired: LeaseRecord) -> int:
         """Commit the newest snapshot that the followers have completely, and return its step.
 
-        The lease is taken only once there is one, because a single node may be leaving a job that
-        goes on. Raises OSError or UnbrokenError if nothing was committed.
+        `expired` is the lost coordinator's lease, which the caller has watched expire. It is taken
+        over only once a snapshot is complete, because a single node may be leaving a job that goes
+        on. Raises OSError or UnbrokenError if nothing was committed.
         """
         complete, folder = self._gather(), self._folder
         if not complete:
@@ -60,6 +65,7 @@ class StandIn:
             newest = max((one for one in usable if one.step <= journal.last_applied), default=None)
             if newest is None:
                 raise SaveFailed("the journal has no step of a complete snapshot to commit")
+            # The cut has no local slots, because this node too writes its share as a follower.
             job = PersistJob(
                 newest.cut(()), repository, journal, self._memory, complete[newest], self._receipts
             )
@@ -80,7 +86,8 @@ class StandIn:
             complete = {
                 one: parts for one in self._inventories.snapshots if (parts := self._parts(one))
             }
-            # A copy of another node than node 0 means that this node may still come.
+            # Only the lost node, which had rank 0, should need a peer copy. If a copy stands in for
+            # another node, that node may still connect.
             has_all = any(
                 all(0 in part.ranks for part in parts if part.is_copy)
                 for parts in complete.values()
@@ -106,12 +113,14 @@ class StandIn:
             self._send(agent, task)
         if self._clock.monotonic() - self._directed_s >= HEARTBEAT_S:
             self._directed_s = self._clock.monotonic()
+            # As a coordinator's heartbeat does, this tells the followers to keep their snapshots
+            # and that a save is in progress.
             directive = Directive(hold=frozenset(self._inventories.snapshots), phase="draining")
             for agent in list(self._inventories.by_agent):
                 self._send(agent, directive)
 
     def _send(self, agent: str, message: ToFollower) -> None:
-        """A failed send reveals a lost node."""
+        """Send a message. If that fails, the agent's node counts as lost."""
         if not self._socket.send(agent, message):
             self._inventories.pop(agent)
             self._receipts.fail(agent, "another node was lost")

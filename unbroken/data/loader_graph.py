@@ -1,5 +1,15 @@
-"""The objects below a loader's samplers, dataset or collate function, and the random number
-generators that they can reach.
+"""Find the objects in a loader whose state decides what its next batches are.
+
+A sampler may count epochs in an attribute, and a dataset's transform may draw from a random number
+generator in a global. A resume yields the same batches only if both are restored. `OrderState` and
+`DatasetState` save such state, and `LoaderGraph` finds it for them in two walks:
+
+1. The constructor follows attributes and short containers, breadth first. The objects that it finds
+   are the *members*, whose attributes are read for each batch.
+2. `other_generators`, which `OrderState` calls once afterwards, follows everything else, such as
+   closures and globals. It looks only for generators.
+
+Neither walk enters a *closed* object, such as a model, a trainer or a pandas table (`_is_closed`).
 """
 
 from __future__ import annotations
@@ -20,9 +30,9 @@ from unbroken.state.discovery.graph import ObjectGraph
 from unbroken.state.discovery.kinds import Kind, kind_of
 
 MAX_MEMBERS = 256
-"""The attributes of this many objects are read for each batch.
+"""The most members of a graph, and the length up to which a container counts as short.
 
-Of the other objects, only the generators that they have now count.
+Further objects are only searched once, for the generators that they hold at that time.
 """
 
 _LEAVES = (Kind.SCALAR, Kind.TENSOR, Kind.ARRAY)
@@ -41,9 +51,10 @@ _CLOSED_PACKAGES = {
 
 
 class LoaderGraph(ObjectGraph):
-    """Walks attributes and short containers breadth first.
+    """The objects that can be reached from some roots, such as a dataset and a collate function.
 
-    `other_generators` continues through all else.
+    In the base class, `add` names and queues each new object, and `walk` calls `visit` for each
+    queued one. `visit` decides what to add next, and collects the generators in `with_state`.
 
     Args:
         dataset: If given, the roots are samplers, and no dataset is looked into.
@@ -60,6 +71,8 @@ class LoaderGraph(ObjectGraph):
         self._counts: Counter[str] = Counter()
         self._postponed: list[str] = []
         self._is_second_walk = False
+        # The walks skip an object that is already registered. These are the dataset and the global
+        # generators of `random` and NumPy. The path ":" is only a placeholder.
         for saved_elsewhere in (dataset, vars(random)["_inst"], vars(np.random.mtrand)["_rand"]):
             self.register(":", saved_elsewhere)
         for number, root in enumerate(roots):
@@ -67,8 +80,8 @@ class LoaderGraph(ObjectGraph):
         self.walk()
 
     def other_generators(self) -> dict[str, Any]:
-        """Return the host's generators that are no attribute of a member: those in containers,
-        slots, closures, classes and globals.
+        """Run the second walk, and return the CPU generators that are not an attribute of a member,
+        by path. They are in containers, `__slots__`, closures, classes and globals.
         """
         self._is_second_walk = True
         for path in self._postponed:
@@ -93,7 +106,7 @@ class LoaderGraph(ObjectGraph):
 
     def visit(self, path: str, value: Any) -> None:
         if kind_of(value) is Kind.GENERATOR:
-            # A forked worker cannot read a device's.
+            # A forked loader worker cannot read an accelerator's generator.
             if str(getattr(value, "device", "cpu")) == "cpu":
                 self.with_state[path] = value
         elif self._is_second_walk:
@@ -112,7 +125,11 @@ class LoaderGraph(ObjectGraph):
             self._postponed.append(path)
 
     def is_from_project(self, code: Any) -> bool:
-        """Count the code of an installed program too, because only its generators are saved."""
+        """Return True if the closures, globals and class attributes of `code` are searched.
+
+        Unlike the base class, this includes installed packages other than the known libraries,
+        because only generators are saved from them.
+        """
         return str(code.__module__).partition(".")[0] not in origins.LIBRARIES
 
     def _is_member(self, value: Any) -> bool:
@@ -125,6 +142,7 @@ class LoaderGraph(ObjectGraph):
         return hasattr(value, "__dict__")
 
     def _is_closed(self, value: Any) -> bool:
+        """Return True for an object whose attributes are not searched. A sampler's always are."""
         if "Sampler" in type(value).__name__:
             return False
         if type(value).__module__.partition(".")[0] in _CLOSED_PACKAGES:
@@ -161,7 +179,7 @@ class LoaderGraph(ObjectGraph):
             )
             return
         if self._is_closed(value):
-            # Of `datasets.Dataset.set_transform`.
+            # The one exception is the user's function from `datasets.Dataset.set_transform`.
             yield "transform", vars(value).get("_format_kwargs", {}).get("transform")
             return
         yield from self.links(value)

@@ -1,4 +1,8 @@
-"""The worker's part of `unbroken leave`: the trainer saves the restored state, and the job ends."""
+"""The worker's part of `unbroken leave`, which lets a training continue without unbroken.
+
+That command starts the script once more. The adapter restores the run's newest state, has the
+trainer write it as the trainer's own kind of checkpoint, and ends the job without training a step.
+"""
 
 from __future__ import annotations
 
@@ -32,19 +36,23 @@ def is_leaving(adapter: Adapter) -> bool:
 def save_and_exit(
     adapter: Adapter, save: Callable[[], OwnCheckpoint], *, is_finished: bool
 ) -> NoReturn:
-    """Call on all ranks, before the first batch is fetched or else at the training's end.
+    """Write the trainer's checkpoint with `save`, report it to `unbroken leave`, and exit.
 
-    The process exits here, because the rest of the script would take the model for a final one.
+    Call on all ranks, before the first batch is fetched or else at the training's end. The process
+    exits here, because the rest of the script would take the model for a final one.
     """
     request = leave_request()
     assert request is not None, "is_leaving checks this"
     loop = adapter.own_loop
-    if loop.split_change is None:  # otherwise the loader's position is not converted yet
+    # A boundary may take a snapshot. If the batch is split differently than in the checkpoint, it
+    # must not do so yet, because the loader's position has not been converted.
+    if loop.split_change is None:
         adapter.boundary()
     checkpoint = save()
-    loop.session.exchange.share(True, bool)  # each rank has written its part
+    loop.session.exchange.share(True, bool)  # a barrier: wait until all ranks have saved
 
-    # The run is closed first, because a shell that is stopped may take this process along.
+    # Close the run before `_answer` stops the job. If a shell has started this process, the end of
+    # that shell may end this process too.
     logger.setLevel(logging.ERROR)  # the advice on how to resume the run does not apply
     if not is_finished:
         adapter.pause("unbroken leave")
@@ -56,13 +64,17 @@ def save_and_exit(
     if threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, lambda *_: is_stopped.set())
     _answer(request, checkpoint)
-    # The launcher's signal also ends a shell that would run its next command.
+    # Wait for the launcher's SIGTERM, which also ends a shell around this process. If this process
+    # exited first, that shell would go on to its next command.
     is_stopped.wait(STOP_WAIT_S)
     exit_without_unwinding(report_exit(0))
 
 
 def _answer(request: LeaveRequest, checkpoint: OwnCheckpoint) -> None:
-    """The first rank to get here stops its node's launcher."""
+    """Write the answer file and stop `unbroken leave`, which is the job's launcher.
+
+    Only one rank does so. For later ranks the file exists, and on other hosts its folder does not.
+    """
     with contextlib.suppress(FileExistsError, FileNotFoundError):
         with open(request.answer_file, "xb") as file:
             file.write(msgspec.json.encode(checkpoint))

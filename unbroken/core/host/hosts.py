@@ -1,4 +1,8 @@
-"""Network addresses of this host, and the timeouts after which another node counts as lost."""
+"""What the processes of a job need in order to reach each other across nodes.
+
+That is this node's name, addresses and network interfaces, the timeouts after which another node
+counts as lost, the limits on a job's size, and related variables such as the dashboard's token.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,8 @@ NODE_NAME_VARIABLE = "UNBROKEN_NODE_NAME"
 ROUND_VARIABLE = "UNBROKEN_ROUND"
 """Tells the workers of a job with several nodes which start they belong to, as "JOB/TERM/ROUND".
 
-Later starts sort higher.
+TERM counts the job's earlier leaders, and ROUND its earlier starts. Both are zero-padded, so later
+starts sort higher.
 """
 
 SPARE_FILES = 256
@@ -51,8 +56,9 @@ _SIOCGIFADDR = 0x8915
 class Timeouts:
     """The timeouts between launchers.
 
-    All derive from the setting `node_timeout_s`, so their order cannot be wrong (I12). If that
-    `is_given`, no job waits longer for a silent node.
+    All derive from `node_s`, the setting `node_timeout_s`, so their order cannot be wrong (I12).
+    `is_given` means that the user has set it. It is then also the longest wait for a silent node,
+    whereas a job may wait longer than the default (`cluster/leader/silent_nodes.py`).
     """
 
     node_s: float = NODE_TIMEOUT_S
@@ -65,9 +71,9 @@ class Timeouts:
 
     @property
     def suspect_s(self) -> float:
-        """The silence after which a node counts as lost if there is a second sign.
+        """The silence after which a node is suspect. It spans at least three heartbeats.
 
-        It spans at least three heartbeats.
+        A suspect node counts as lost if workers have failed too, or a replacement has arrived.
         """
         return max(1.5, self.node_s / 6)
 
@@ -222,16 +228,18 @@ def address_towards(host: str) -> str:
 
 
 def gloo_interface(first: str, peer: str) -> str | None:
-    """Return the interface that Gloo must use, or None if its own choice will do.
+    """Return the interface that the workers' Gloo must use, or None if its own choice will do.
 
-    Gloo listens on the first address of the host name, which Debian and Ubuntu often map to
-    127.0.1.1.
+    The launcher exports it to its workers. Gloo listens on the first address of the host name,
+    which Debian and Ubuntu often map to 127.0.1.1.
 
     Args:
         first: The address of node 0. On that node, it may be the very name that resolves to
             loopback.
         peer: The address of a node on another host, or "".
     """
+    # Gloo's choice will do if the nodes meet over the network, and the host name's first address
+    # exists and is not loopback.
     if not is_loopback(first) and not all(map(is_loopback, own_addresses(hostname())[:1])):
         return None
     name = interface_towards(first)
@@ -259,9 +267,13 @@ def interface_between_hosts(master: str, peer: int) -> str | None:
     """Return the interface for a Gloo group beside an accelerator's backend, or None to leave the
     choice to Gloo.
 
+    Unlike `gloo_interface`, this runs in a worker and applies only to unbroken's own groups. It
+    prefers an interface that the user has named, for example for NCCL.
+
     Args:
         master: MASTER_ADDR. On that node, the name may resolve to loopback.
-        peer: The highest `own_ipv4` of all ranks.
+        peer: The highest `own_ipv4` of all ranks. Ranks that reach `master` over loopback report
+            0, so for them this is the address of another host, if the job has one.
     """
     if not master:
         return None

@@ -1,4 +1,9 @@
-"""Recognise the time of a start in a path."""
+"""Match paths that differ only in the time at which the job was started.
+
+A script that writes to `outputs/2026-03-01/14-05-09` names another folder after a restart. Workers
+compare paths through `without_time` to find the earlier attempt's run folder, logs and outputs.
+Lightning counts its starts in `lightning_logs/version_N`, so N is treated as a time too.
+"""
 
 from __future__ import annotations
 
@@ -31,5 +36,5 @@ _TIME = re.compile(
 
 
 def without_time(path: str) -> str:
-    """Return the path with a placeholder for each part that tells when the job started."""
+    """Return the path with each timestamp replaced by NUL, which no real path can contain."""
     return _TIME.sub("\0", path)

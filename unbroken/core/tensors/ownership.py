@@ -1,10 +1,15 @@
 """Describe how tensors are sharded over holders (nodes or ranks), and hash them without gathering
 them.
 
-A `Tiling` says who has which box of a tensor, in memory or in a checkpoint, and who hashes which
-leaves. A tensor's digest is built from the 1 MiB leaves of the global tensor, so it is the same on
-every mesh. A leaf belongs to a holder of the row that it starts in, who fetches the rest of it from
-the others. Holders exchange `Layout`s, and each builds the same `ShardMap` of tilings from them.
+A tensor's digest is built from the digests of its *leaves*, the 1 MiB blocks of the full tensor's
+bytes, so it is the same on every mesh. A *row* is one index of the first dimension. If node 0 has
+rows 0 to 99 and node 1 the rest, a leaf may start in row 99 and end in row 100. It belongs to a
+holder of the row that it starts in, here node 0, which fetches the rest of the leaf from node 1.
+
+A `Tiling` says who has which box (rectangular part) of a tensor, in memory or in a checkpoint, and
+who hashes which *spans* (runs of leaves). Holders exchange `Layout`s, and each builds the same
+`ShardMap` of tilings from them. Both cover only the *logical* pieces: the state that the ranks
+share, such as weights, as opposed to the state of one rank.
 """
 
 from __future__ import annotations
@@ -166,6 +171,8 @@ class Tiling:
                 for number, (span, among) in enumerate(self._spans)
                 if holder in among
             ]
+        # The replicas take the spans in turn. The pointer's CRC chooses who begins, so that the
+        # tensors with a single span do not all go to the same holder.
         turn = zlib.crc32(pointer.encode(errors="replace"))
         return [
             span
@@ -249,7 +256,7 @@ class Tiling:
 
     @cached_property
     def _bands(self) -> tuple[list[int], list[list[Box]]]:
-        """The rows at which a shard starts, and the shards that cover each of these rows."""
+        """The rows at which a shard starts, and for each its *band*: the shards that cover it."""
         rows = sorted({0, *(box.offsets[0] for box in self.holders)})
         bands: list[list[Box]] = [[] for _ in rows]
         for box in self.holders:
@@ -265,10 +272,12 @@ class Tiling:
             return sorted({holder for box in boxes for holder in self.holders[box]})
 
         size = self.size_bytes
+        # The holders do not take turns for a small, unsharded piece: its first holder owns it.
         if size <= SMALL_PIECE_BYTES and not self.is_sharded:
             return [(range(size), self.holders[self.whole][:1])]
-        if size <= LEAF_BYTES:
+        if size <= LEAF_BYTES:  # a single leaf cannot be divided
             return [(range(size), holders_of(self.holders))]
+        # Consecutive bands with the same holders form one range, from its first leaf boundary on.
         starts, owners = [], []
         for among, bands in groupby(
             zip(*self._bands, strict=True), key=lambda band: holders_of(band[1])
@@ -279,8 +288,9 @@ class Tiling:
         spans: list[tuple[range, Sequence[int]]] = []
         for start, end, among in zip(starts, [*starts[1:], size], owners, strict=True):
             if start < end:
-                # This leaf may reach into the next rows, so it gets its own span.
+                # The range's last leaf may reach into the next band, so it gets its own span.
                 last = end if end == size else end - LEAF_BYTES
+                # Each holder gets an equal share of the range, rounded up to whole leaves.
                 step = min(SPAN_BYTES, -(-(end - start) // (len(among) * LEAF_BYTES)) * LEAF_BYTES)
                 spans += [
                     (range(*ends), among)
@@ -303,6 +313,7 @@ class ShardMap:
     """
 
     def __init__(self, layouts: Mapping[int, Layout], *, complete: bool = True) -> None:
+        # This maps a group (description, pointers) to a list of (holder, the holder's boxes).
         groups: defaultdict[tuple[Piece, tuple[str, ...]], list[tuple[int, tuple[Box, ...]]]] = (
             defaultdict(list)
         )
@@ -310,6 +321,8 @@ class ShardMap:
             for name, boxes in zip(*layout, strict=True):
                 groups[name].append((holder, boxes))
         numbered = [(piece, held) for (piece, _), held in groups.items()]
+        # Holders may group the pointers differently, so a pointer can be in several groups.
+        # Pointers that are in the same groups share one tiling.
         membership: defaultdict[str, tuple[int, ...]] = defaultdict(tuple)
         for number, (_, pointers) in enumerate(groups):
             for pointer in pointers:
@@ -405,7 +418,7 @@ def tensor_digest(spans: Iterable[tuple[int, bytes]]) -> str:
     leaves = b"".join(digests for _, digests in sorted(spans))
     if len(leaves) == DIGEST_BYTES:
         return join_leaves([leaves])
-    # They are concatenated anyway.
+    # `join_leaves` concatenates two or more digests, so they need not be split one by one.
     return join_leaves([leaves[:DIGEST_BYTES], leaves[DIGEST_BYTES:]])
 
 

@@ -1,4 +1,8 @@
-"""Read the host, its network ports and its kernel log."""
+"""Read the host's load, network ports and kernel log for the health checks (`sampler.py`).
+
+A reading is passed on as text, which is either a file's contents or the reason why it cannot be
+read. `Device.put` stores a number as a value, and other text as the reason for a missing value.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ PAGE_BYTES = 4096
 
 def read_host(root: Path) -> Sample:
     """Read load, memory, pressure stalls and memory errors. `root` contains `proc` and `sys`."""
-    host = Device("host", "host", "host")
+    host = Device("host", "host", "host")  # the id, the kind and the source
     host.put("load_per_cpu", psutil.getloadavg()[0] / (os.cpu_count() or 1))
     host.put("mem_available_pct", 100 - psutil.virtual_memory().percent)
     host.put("disk_free_pct", 100 - psutil.disk_usage(".").percent)
@@ -63,11 +67,12 @@ def read_ports(root: Path) -> Sample:
     rdma_ports = []
     for port in sorted(root.glob("sys/class/infiniband/*/ports/*")):
         adapter = port.parents[1]
-        if (adapter / "device/physfn").exists():
+        if (adapter / "device/physfn").exists():  # an SR-IOV virtual function
             continue
         model = _read(adapter, "hca_type") if (adapter / "hca_type").exists() else None
         device = Device(f"{adapter.name}:{port.name}", "infiniband", "sysfs", model)
         state = _read(port, "state")
+        # A state looks like "4: ACTIVE". Text without the leading digit is a read error.
         device.put("link_up", "ACTIVE" in state if state[:1].isdigit() else state)
         for indicator, name in INFINIBAND_FILES.items():
             device.put(indicator, _read(port, name))
@@ -84,19 +89,20 @@ def read_ports(root: Path) -> Sample:
                 _read(port, "sm_lid"),
             )
         )
+    # `classify` decides which links must be up, and which ports are compared with each other.
     sample = Sample(classify(rdma_ports))
     for port in sorted(root.glob("sys/class/net/*")):
         if (
             not (port / "device").exists()
             or (port / "device/physfn").exists()
-            or _read(port, "type") != "1"
+            or _read(port, "type") != "1"  # 1 is ARPHRD_ETHER, that is, Ethernet
         ):
             continue
         device = Device(port.name, "ethernet", "sysfs")
         device.put(
             "link_up", False if _read(port, "operstate") == "down" else _read(port, "carrier")
         )
-        speed = _read(port, "speed")
+        speed = _read(port, "speed")  # in Mbit/s, so it is scaled by 1e-3
         device.put("link_rate_gbps", "unknown" if speed == "-1" else speed, 1e-3)
         for indicator, name in ETHERNET_FILES.items():
             device.put(indicator, _read(port, name))
@@ -107,7 +113,7 @@ def read_ports(root: Path) -> Sample:
 def _read(directory: Path, name: str) -> str:
     """Return the contents of a file, or the reason why it cannot be read.
 
-    A node has about 100, so this avoids pathlib's overhead.
+    A sample reads about 100 files, so this avoids pathlib's overhead.
     """
     try:
         with open(f"{directory}/{name}", "rb", buffering=0) as file:

@@ -7,8 +7,8 @@ holder's `node_timeout_s`. A bucket has neither locks nor overwrites, so `Bucket
 same record in a compare-and-swap register.
 
 On sshfs, each host has its own locks and inode numbers, so only the file's content tells who holds
-the lease. It is therefore read again before each commit, a release, and each renewal before which
-the lease may have changed hands.
+the lease. The holder therefore reads the file again before each commit and before a release. It
+also does so before its first few renewals and before a late one, when it may have lost the lease.
 
 The lease only keeps writers from disturbing each other. Safety comes from the commit log, which
 fences older generations (I6).
@@ -145,8 +145,8 @@ class WriterLease:
         """Become the writer of a lineage, creating its folder if necessary.
 
         Waits for the lease to expire if the holder is on another host or is stopped by a signal. A
-        process takes over its own lease, as when a notebook cell is run again. There is no wait
-        for the record `expired`, which the caller has watched for its `expiry_s`.
+        process takes over its own lease, as when a notebook cell is run again. `expired` is a
+        record that the caller has already watched expire, so there is no wait for it.
 
         Raises:
             Fenced: A live process holds the lease.
@@ -160,9 +160,16 @@ class WriterLease:
         took_over = OWN_LEASE if earlier is not None and earlier.is_held else None
         if earlier is not None:
             earlier.release()
+        # Each turn tries the file lock and reads the record. It then does one of these, in order:
+        # - Take the lease, if the file is free or the lock proves that its holder has ended.
+        # - Delete the file and try again, if its holder is from an earlier round of this job.
+        # - Refuse, if another process has the lock and no lease that could expire.
+        # - Otherwise wait for the lease to expire, then delete the file and try again.
         while True:
             fd = _opened(path)
             try:
+                # `is_locked` means that this process got the lock. `left` is the record that the
+                # last holder has left in the file, or None.
                 is_locked, left = _lock(path, fd), _read_record(path)
                 if not _is_same_file(path, fd):
                     pass  # replaced meanwhile, so this lock protects nothing
@@ -404,6 +411,10 @@ def _lives_here(record: LeaseRecord | None) -> bool:
 
 
 def _lock(path: str, fd: int) -> bool:
+    """Try to take the file lock, and return True on success.
+
+    If the file system has no locks, return True unless the holder may be running on this machine.
+    """
     if not stat.S_ISREG(os.fstat(fd).st_mode):
         raise _not_a_file(path)
     try:
@@ -445,8 +456,10 @@ def _can_expire(left: LeaseRecord, writer: Writer) -> bool:
 
 
 def _is_same_machine(left: LeaseRecord, own: Writer) -> bool:
-    """The host name alone does not tell, because a pod that is replaced on another machine keeps
-    its name. Another container counts as another machine.
+    """Return True if the holder's pid refers to a process that this one can see.
+
+    The host name alone does not tell, because a pod that is replaced on another machine keeps its
+    name. Another container counts as another machine.
     """
     has_same_pids = left.process_table in (None, process_table())
     return has_same_pids and (left.host, left.boot_id) == (own.host, own.boot_id)
@@ -527,7 +540,11 @@ def _decode(raw: bytes) -> LeaseRecord | None:
 
 
 def _read_path(path: str) -> LeaseRecord | None:
-    """Like `_read_record`, but also return None if the file cannot be read."""
+    """Return the record in a file, or None if there is none or the file cannot be read.
+
+    `acquire` begins with `_read_record` instead, which raises OSError, because a file that cannot
+    be read must not pass for a free lease.
+    """
     with suppress(OSError):
         return _read_record(path)
     return None
@@ -545,7 +562,9 @@ def _read_record(path: str) -> LeaseRecord | None:
         except FileNotFoundError:
             return None
         try:
-            current_status(fd)  # the record grows with its `status`
+            # A FUSE client ends a read at the size that it has cached, and the record may have
+            # grown since. This call refreshes that size.
+            current_status(fd)
             raw = os.pread(fd, _MAX_BYTES, 0)
         finally:
             os.close(fd)

@@ -50,10 +50,8 @@ from unbroken.worker.link import Skippable, tell
 class _Pending(NamedTuple):
     """A rollback to step `at_most` or earlier, for an anomaly detected at step `seen`.
 
-    The replay skips `window`.
-
-    With `suspects`, those ranks fail afterwards, so that the launcher tries the steps again and
-    then on other devices.
+    The replay skips `window`, a range of steps. The ranks in `suspects` fail after the rollback, so
+    that the launcher tries the steps again, and then on other devices.
     """
 
     seen: int
@@ -70,7 +68,7 @@ class AnomalyGuard:
 
     Costs 10 us per step, plus 30 us with a spike rule. A non-finite loss and each step of a careful
     replay cost a scan of the state and a small gather. It also schedules the rollbacks that
-    `IntegrityMonitor` and steering ask for.
+    `IntegrityMonitor` and steering (`--steer`) ask for.
 
     Attributes:
         coverage: The state of gradient verification.
@@ -82,12 +80,12 @@ class AnomalyGuard:
         self.coverage = Coverage(0.0)
         self._back: _Pending | None = None
         self._keeps_coverage = False
-        self._distrusted = 0
-        self._doubt = False
+        self._distrusted = 0  # steering asks for a rollback to before this step
+        self._doubt = False  # a manual update has had a non-finite loss
         self._careful_until = 0
         self._planned: list[Window] = []
-        self._num_back = 0
-        self._best = -1
+        self._num_back = 0  # the rollbacks since `_best` last grew
+        self._best = -1  # the highest committed step that a rollback has seen
         self._suspects: frozenset[int] | None = None
         """The ranks whose loss has not been finite in any step since the last applied one."""
         self._warned: set[str] = set()
@@ -148,7 +146,8 @@ class AnomalyGuard:
             return "rollback", ""
         loss = reduced.loss
         action, reason = judge(loss, watch.losses, rules)
-        # The batch's fault, or that of the state?
+        # If the batch has caused a non-finite loss, skipping it is enough. If the state after
+        # `step - 1` is already bad, the run must go back to `step - 2` or earlier.
         if loss is not None and action == "skip" and not math.isfinite(loss):
             if self._checkpointer.integrity.check_live_state():
                 return "rollback", ""
@@ -235,7 +234,8 @@ class AnomalyGuard:
             self._divergence(applied.loss, watch)
         if not applied.reason:
             return
-        # Its gradient turned out to be bad; else it was a spike.
+        # If `judge` did not choose the skip, the gradient turned out to be non-finite. Under
+        # `nan="stop"`, `judge` itself skips only spikes.
         if self.rules.nan == "stop" and action != "skip":
             self._give_up(f"step {step}: {applied.reason}")
         watch.streak += 1
@@ -314,7 +314,7 @@ class AnomalyGuard:
         failpoint("rollback.begin")
         self._keeps_coverage = True
         if (corruption := self._checkpointer.integrity.corruption) is not None:
-            # If it raises, nothing more may be saved.
+            # `gave_up` stays set if `leave_corruption` raises, so that nothing more is saved.
             self._back = None
             self._distrusted = 0
             self.gave_up = True
@@ -333,6 +333,7 @@ class AnomalyGuard:
                 self._best = committed
                 self._num_back = 0
             self._num_back += 1
+            # `nan="stop"` allows only the rollbacks of the spike and divergence rules.
             if self.rules.nan == "stop" and (
                 (self.rules.spike is None and self.rules.divergence == "warn")
                 or back.window is None
@@ -361,7 +362,9 @@ class AnomalyGuard:
             logger.warning(f"step {back.seen}: {back.reason}: back to step {step}")
 
     def _try_elsewhere(self, back: _Pending) -> NoReturn:
-        """If the failure follows the data, the launcher names the step as bad, and the next attempt
+        """Make the suspect ranks fail, so that the launcher finds out if their devices are bad.
+
+        If the failure follows the data, the launcher names the step as bad, and the next attempt
         gives up.
         """
         context = self._context

@@ -1,4 +1,8 @@
-"""`Run` as a session's driver: what it requires of a model, and the options that fix its bits."""
+"""What a `Session` asks of `Run` when it opens or recovers a run.
+
+The driver refuses unsupported models, and chooses the options that affect the results' bits, such
+as the number of units. Those are stored with a new run, and a resume must use the same ones.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ class RunDriver(Driver):
     def scale_batch(
         self, settings: RunSettings, plan: Plan, counters: Counters, world_size: int
     ) -> Scaling | None:
-        """The data continues at the first unused sample."""
+        """Resize the batch under `batch_scaling`. The data continues at the first unused sample."""
         scaling, source = BatchScaling.of(plan.options), self.live.source
         if scaling is None or not isinstance(source, OrderedSource):
             return None
@@ -138,7 +142,9 @@ class RunDriver(Driver):
     def _scaling_options(
         self, settings: RunSettings, units: int, world_size: int
     ) -> dict[str, Any]:
-        """Raises ValueError if the data cannot follow the rule of `batch_scaling`."""
+        """Return the options to store for `batch_scaling`. Raises ValueError if the data cannot
+        follow its rule.
+        """
         rule, source = settings.config.batch_scaling, self.live.source
         if rule == "keep":
             return {}

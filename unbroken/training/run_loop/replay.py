@@ -1,6 +1,7 @@
 """Check each step that `unbroken materialize` replays against the journal.
 
-A divergence ends the process before the step is saved, and is reported to the command.
+That command rebuilds the state of a step by training again from an earlier checkpoint. A divergence
+ends the process before the step is saved, and is reported to the command.
 """
 
 from __future__ import annotations
@@ -85,6 +86,7 @@ class ReplayChecker:
         return self._check.keeps(step)
 
     def _part(self) -> NoReturn:
+        """Report where the replay differs from the recorded run, and raise Refused."""
         found = self._check.found
         assert found is not None
         found = msgspec.structs.replace(found, differences=self._differences)

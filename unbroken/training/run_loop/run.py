@@ -143,7 +143,7 @@ class Run:
         self._looping = False
         self._boundary_open = False  # a step was applied, and its boundary has not been reached
         self._loop: CodeType | None = None
-        self._versions_left: Any = None
+        self._versions_left: Any = None  # the state's versions when an interactive loop was left
         driver = RunDriver(
             live=LiveState(self._state, self._source, device),
             enter=self._enter,
@@ -222,6 +222,8 @@ class Run:
         try:
             while not self._at_end():
                 self._epoch = self._epoch_after(self.completed)
+                # After a resume in mid-epoch, the script's code before the inner loop runs a second
+                # time. `Rewind` undoes its changes to the state.
                 repeats_start = self._is_joining or not self._is_epoch_start()
                 self._rewind = (
                     Rewind(self._state, self._session.generation.current_source())
@@ -229,9 +231,12 @@ class Run:
                     else None
                 )
                 position = self.completed, self._session.checkpointer
-                # Until the inner loop, so that a resumed epoch draws the same.
+                # The code before the inner loop gets random streams of its own, so that it draws
+                # the same numbers in a resumed epoch.
                 self._streams.enter(self._epoch, 0, _EPOCH_START)
                 yield self._epoch
+                # The inner loop must have made progress (a step or a recovery), and ended with the
+                # epoch or the run.
                 if position == (self.completed, self._session.checkpointer) or not (
                     self._is_epoch_start() or self._at_end()
                 ):
@@ -283,14 +288,14 @@ class Run:
                     self._boundary()
                 self._interrupt.release()
         except Exception as error:
-            # re-raised; other ranks must neither wait for this one nor continue without it.
+            # The other ranks must neither wait for this one nor continue without it.
             self._session.leave(error)
             raise
         finally:
             self._looping = False
             self._session.heartbeat.mark(Phase.OUTSIDE)
             self._interrupt.hold()
-            if hasattr(sys, "ps1") and self._session.is_active:
+            if hasattr(sys, "ps1") and self._session.is_active:  # an interactive interpreter
                 self._leave_loop()
             self._interrupt.let_go()
         if self._epoch is None:
@@ -309,12 +314,12 @@ class Run:
         """Return to the last boundary, whatever the script has done since."""
         self._require_open()
         if self._streams_at_start is not None:
-            # whatever the script drew or seeded since Run() was made (warm-up, sanity check) must
-            # not move the run
+            # Random numbers that the script has drawn or seeded since Run(), as in a warm-up, must
+            # not affect the training.
             self._streams.write(self._streams_at_start)
             self._streams_at_start = None
         with self._interrupt.waiting():
-            self._stepper.give_up()  # the loop may have been left inside one
+            self._stepper.give_up()  # the loop may have been left inside a step
         self._require_open()
         self._require_unchanged()
         if self._rewind is not None:
@@ -353,7 +358,8 @@ class Run:
     def _enter_loop(self) -> None:
         """Pass the boundary before the first step of a generation. Call on all ranks."""
         if not self._is_joining:
-            # Or the agent's pending reply would answer the next request.
+            # Ctrl-C is deferred, because the agent's pending reply would otherwise be taken for the
+            # answer to the next request.
             with self._interrupt.waiting():
                 self._boundary()
             self._session.stop_if_requested()
@@ -430,7 +436,7 @@ class Run:
             RuntimeError: The batch was not fully iterated, or was already stepped.
         """
         self._require_open()
-        with self._interrupt.waiting(after_success=True):  # until the boundary
+        with self._interrupt.waiting(after_success=True):  # Ctrl-C waits until the boundary
             applied = self._stepper.step(
                 self._session.stop.requested, clip_grad_norm, self._clock.monotonic
             )
@@ -459,7 +465,7 @@ class Run:
         self._require_open()
         with self._stepper.update(lambda: self._session.stop.requested) as update:
             yield update
-        with self._interrupt.waiting(after_success=True):  # until the boundary
+        with self._interrupt.waiting(after_success=True):  # Ctrl-C waits until the boundary
             self.loss = self._stepper.close_update(self._clock.monotonic).loss
         self._applied()
 
@@ -559,6 +565,7 @@ class Run:
     def _boundary(self) -> None:
         if self._boundary_open:
             self._boundary_open, last = False, self._at_end()
+            # No later loss would reveal a non-finite state after the last step.
             is_checked = last and self._session.can_store()
             if self._guard.finds_poison(
                 asked=is_checked or self._session.checkpointer.must_wait,

@@ -56,7 +56,16 @@ from unbroken.training.settings import RunSettings
 
 
 class Stepper:
-    """Runs one step at a time on this rank. All ranks call the same methods in the same order."""
+    """Runs one step at a time on this rank. All ranks call the same methods in the same order.
+
+    `Run` makes a new one after each recovery. For each step it calls `has_data`, and then either
+    `pass_over` alone, or `begin`, `step` and `end`.
+
+    Attributes:
+        is_inside: A batch has been yielded, and its step is neither committed nor given up.
+        is_own: The script is inside `with run.update()`, where it steps the optimizers itself.
+        flags: The combined flags of all ranks in the last committed step.
+    """
 
     def __init__(
         self, session: Session, guard: AnomalyGuard, policy: Policy, first: FirstAttempt
@@ -124,9 +133,9 @@ class Stepper:
         self._attempt = 0
         self._was_skipped = False
         self._digest = ""
-        self._outcome: bool | None = None
+        self._outcome: bool | None = None  # True if the step was committed, False if it was undone
         self._batch = Batch(0, self._micros)
-        self._turn = 0
+        self._turn = 0  # the number of the pass over the batch
         self._reduced: Reduced | None = None
         self._holds_units = False
         self._held: list[Unit] = []
@@ -256,7 +265,7 @@ class Stepper:
                 reduced, clip_grad_norm, skip=skip, lost_share=lost_share, **checks
             )
         except ExchangeFailed as error:
-            # While clipping sharded gradients, so before any optimizer has run.
+            # The collectives here belong to clipping sharded gradients, so no optimizer has run.
             if not self._policy.options.continues or self._state.parts.scaler is not None:
                 raise
             self.is_whole = True
@@ -386,7 +395,8 @@ class Stepper:
     def _to_compute(self, step: int) -> Sequence[int]:
         """Return the units that this rank loads and computes.
 
-        Its own come last, so that their gradients can be sent during backward.
+        Units that it only mirrors as a shadow come first, so that the gradients of its own can be
+        sent during the last backward.
         """
         deal, rank = self._deal_of(step), self._roles.rank
         if deal is self._regular:
@@ -446,6 +456,7 @@ class Stepper:
         return self._sharded.rounds_left if self._sharded else 0
 
     def _pad(self, step: int) -> Iterator[Micro]:
+        """Yield a unit of weight 0, so that this rank joins a backward pass of a sharded model."""
         number = max(self._cursor.block, default=-1) + 1
         self._heartbeat.mark(Phase.DATA, number)
         unit = self._cursor.padding(step)
@@ -506,6 +517,7 @@ class Stepper:
                 micro.unit in self._cursor.block[-1:]
                 and micro.unit in self._deal.units[self._roles.rank]
             )
+            # The last unit's gradients may be sent during backward, unless a check reads them.
             last_unit = (
                 micro.unit
                 if is_last and not (self._verifier.is_due or self._shadows.is_due)
@@ -579,7 +591,7 @@ class Stepper:
     def _refuse(self, error: ExchangeFailed) -> None:
         """Undo a step whose collective has failed, and ask the policy what follows.
 
-        It may have succeeded on other ranks.
+        The collective may have succeeded on other ranks.
         """
         step = self._counters.step + 1
         self._outcome = False
@@ -609,9 +621,9 @@ class Stepper:
 
 
 def _interleave(settings: RunSettings, live: LiveState, data_ranks: int) -> int:
-    """Return how many ranks deal units round-robin (see `blocks`).
+    """Return how many consecutive ranks take their units round-robin (see `core.order.units`).
 
-    Where a unit's data depends on its rank, the run keeps its deal.
+    If a unit's data depends on the rank that loads it, the run keeps its stored value.
     """
     grade = live.source.grade
     if grade == "exact" or (grade == "order-only" and settings.stored_interleave):

@@ -10,9 +10,10 @@ from unbroken.data.source import HasExample, Source, Unit, kept_streams
 
 
 class Cursor:
-    """Reads units from a bound source.
+    """Reads this rank's units for the `Stepper`, from a source whose `bind` has been called.
 
-    It loads at most one unit ahead, and only after the step boundary.
+    It loads at most one unit ahead, and only after the step boundary. `block` has the numbers of
+    this rank's units in the step, and `is_broken` is True after the loader has raised.
     """
 
     def __init__(self, source: Source, block: Sequence[int]) -> None:

@@ -164,6 +164,7 @@ class _TorchOrder:
             if isinstance(self.sampler, DistributedSampler):
                 self.sampler.set_epoch(epoch)
             for number, ids in enumerate(islice(iter(self.batches), skip, None), start=skip):
+                # These are the samples' positions in the epoch, which the ranks take in turn.
                 places = count((number * size * self.world_size) + self.rank, self.world_size)
                 yield [
                     SampleKey(sample, sample_seed(self.seed, epoch, place))
@@ -286,7 +287,7 @@ class StatefulLoader(_Share):
         self._held: list[Unit] = []
         self._handed_out = 0
         self._boundary: dict[str, Any] = {}
-        self._turn = 0
+        self._turn = 0  # incrementing it ends the iterators that `units` has returned
         self._epoch = 0
         self._batches_in_epoch = 0
         self._samples = 0
@@ -295,7 +296,7 @@ class StatefulLoader(_Share):
 
         The script may use the loader before that.
         """
-        self._was_probed = False
+        self._was_probed = False  # the script has made an iterator of its own, which was discarded
 
     def facts(self) -> dict[str, Any]:
         return {
@@ -362,7 +363,9 @@ class StatefulLoader(_Share):
         )
 
     def _load_again(self) -> None:
-        """Return to the restored position, which a look at one batch would have used up."""
+        """Load the restored position again if the script has used it up before the loop, as
+        `next(iter(loader))` does.
+        """
         restored = self._restored
         self._restored = None
         is_unused = getattr(self._loader, "next_iter_state", None) or getattr(
@@ -440,8 +443,9 @@ class StatefulLoader(_Share):
         )
 
     def _select_own_iterator(self) -> None:
-        """torchdata reports the position of its newest iterator, which may be one that the script
-        has made.
+        """Make torchdata's `state_dict` describe the training's iterator.
+
+        It reports the position of its newest iterator, which may be one that the script has made.
         """
         loader = self._loader
         if self._iterator is not None:
@@ -460,8 +464,9 @@ class StatefulLoader(_Share):
         self._epoch = state["epoch"]
         self._batches_in_epoch = state["batches_in_epoch"]
         self._samples = state["samples"]
-        # Otherwise the state of step 0 may be that of a look at the loader, which the restarted
-        # script repeats.
+        # A state from before the first sample may come from the script's own look at a batch,
+        # unless that iterator was discarded. The restarted script repeats the look, so such a state
+        # is not loaded a second time.
         is_trainings = bool(self._samples or state.get("was_probed"))
         self._restored = copy.deepcopy(state) if is_trainings else None
         self._set_epoch()  # a loader may build its pass while its state is loaded or asked for
@@ -474,8 +479,8 @@ class StatefulLoader(_Share):
     def close(self) -> None:
         """Stop the workers.
 
-        torchdata's loader keeps its iterator until an empty state is loaded. Other loaders get
-        none: it could raise or involve other ranks.
+        torchdata's loader keeps its iterator until an empty state is loaded. In other loaders,
+        loading an empty state could raise or involve other ranks.
         """
         self._turn += 1
         iterator = self._iterator

@@ -281,7 +281,10 @@ class Batches:
 
 
 class OrderedSource(IndexedUnits):
-    """This rank's units from `Batches` or a `Sampler`."""
+    """This rank's units from `Batches` or a `Sampler`.
+
+    Its `grade` is "exact" if each sample's augmentation is seeded too, and otherwise "order-only".
+    """
 
     def __init__(
         self,
@@ -431,7 +434,7 @@ def as_source(
         sampler = getattr(data.batch_sampler, "sampler", data.sampler)
         if isinstance(sampler, Sampler):
             return _with_sampler(data, sampler)
-    # Not earlier: this ties a hot standby to one rank.
+    # The rank is read only for foreign loaders, because reading it ties a hot standby to one rank.
     rank = int(environment("RANK", "0")) if rank is None else rank
     world_size = int(environment("WORLD_SIZE", "1")) if world_size is None else world_size
     if (

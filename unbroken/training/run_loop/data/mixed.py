@@ -1,5 +1,5 @@
-"""Validate the datasets, weights and skip lists given to `Batches`, and convert them to the parts
-of a sample order.
+"""Validate the datasets, weights and skip lists given to `Batches`, and describe each dataset as a
+`Part` of the sample order: its name, size, share of the mixture and skipped samples.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Split a stream into one stripe per unit, each with its own position, so that it resumes at any
 world size.
 
-A shared stream would be read once per rank, and a row offset would read most of an epoch again.
+With one stream for all units, each rank would have to read all of it. With a row number as the
+position, a resume would have to read most of an epoch again.
 """
 
 from __future__ import annotations

@@ -25,9 +25,9 @@ from unbroken.worker.replacement_setup import end_setup
 
 
 class Async(Policy):
-    """Continues with the replicas that are complete.
+    """Continues training on the replicas that have lost no rank.
 
-    `replica_size` ranks hold one copy of the model.
+    A replica is `replica_size` consecutive ranks that together hold one copy of the model.
     """
 
     def __init__(self, session: Session, replica_size: int) -> None:
@@ -74,7 +74,7 @@ class Async(Policy):
             self._session.journal.record(APPROXIMATED.record(step, facts))
 
     def _regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
-        """Try until a group has survived its own formation."""
+        """Form a new group, and start over whenever another rank is lost meanwhile."""
         session, began_s = self._session, self._failed_s or self._context.settings.clock.monotonic()
         while True:
             try:
@@ -83,7 +83,7 @@ class Async(Policy):
             except ExchangeFailed as error:
                 self._context.exchange.abandon()
                 self._count_failure(report.step + 1, error)
-            # It has received a newer state.
+            # This rank may have received a newer state before the failure, which voids its report.
             if session.has_state and session.counters.step != report.step:
                 report, finished = Report(session.counters.step), None
             admit = False
@@ -113,7 +113,7 @@ class Async(Policy):
     def _count_failure(self, step: int, error: Exception) -> None:
         self._num_failures = self._num_failures + 1 if self._failed_step == step else 1
         self._failed_step = step
-        # Each lost rank may fail it once.
+        # The loss of each rank may make the step fail once more.
         if self._num_failures >= MAX_ATTEMPTS + self._membership.world_size:
             raise StepLost(f"step {step} has failed {self._num_failures} times: {error}") from error
 

@@ -11,8 +11,10 @@ from unbroken.training.session.session import Session
 
 
 class FirstAttempt(NamedTuple):
-    """How the first step of a new process group is dealt, if not as usual, and this rank's units
-    that it keeps from the failed attempt.
+    """What is special about the first step of a new process group.
+
+    `deal` says who computes which units, or is None for the usual deal. `finished` has the results
+    that this rank keeps from the failed attempt.
     """
 
     deal: Deal | None = None
@@ -34,7 +36,7 @@ class Policy(ABC):
     def has_replacements(self) -> bool:
         """Return True if replacements are ready to join.
 
-        The answer is sent with the step, so one rank's is enough.
+        The answer reaches all ranks with the step's flags, so only one rank needs to know it.
         """
         return False
 

@@ -1,8 +1,9 @@
 """Send the live training state to a rank that lacks it, while the sender computes its next step.
 
-Weights and optimizer state do not change before the step's update, which needs the receiver's part
-in the reduction. They are therefore read in place, by a background thread. The transfer has a Gloo
-group of its own, so it cannot block the training collectives.
+The receiver is a replacement, or a survivor that has missed an update. The sender's weights and
+optimizer state cannot change before the receiver has joined the step's reduction. They are
+therefore read in place, by a background thread. The transfer has a Gloo group of its own, so it
+cannot block the training collectives.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Form process groups among the ranks that the launcher has not declared lost.
 
-The launcher is the only authority on membership. A group is named after its notice, and lost ranks
-are not part of it, so nothing that they compute or send later can reach the others. Their commits
-are fenced by the next generation.
+The launcher is the only authority on membership, and names the lost ranks in a `Notice`. A group is
+named after that notice, and lost ranks are not part of it, so nothing that they compute or send
+later can reach the others. Their commits are fenced by the next generation.
 
 Requests to a store run in a background thread, because they block for minutes if its node or a
 member has just died.
@@ -43,7 +43,9 @@ REPLICA_EXIT_S = 5.0
 """How long survivors wait for the notice that the other ranks of a broken replica have exited."""
 
 _ADMIT = 1 << 32
-"""Added to a roll call by a rank that asks to admit the replacements."""
+"""In a roll call each member adds 1 to a counter in the store, and also this to admit the
+replacements. The low 32 bits then count the members, and the others the requests to admit.
+"""
 
 
 class Member(Struct, frozen=True, array_like=True):
@@ -142,7 +144,7 @@ class Membership:
         """Connect the survivors and, if any of them passes `admit`, the replacements that have been
         started.
 
-        Those wait here until then.
+        The replacements wait in this method until they are admitted.
 
         Raises:
             ExchangeFailed: Another rank was lost meanwhile. Call again.
@@ -222,7 +224,7 @@ class Membership:
         )
 
     def _roll_call(self, amount: int) -> int:
-        """Add to a counter, and return its value once all members have."""
+        """Add to a counter in the store, and return its value once all members have added to it."""
         address = self._address
         view = self.view
         size = len(self.ranks)

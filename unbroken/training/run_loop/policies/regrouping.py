@@ -1,4 +1,7 @@
-"""The recovery in which ranks leave or join a job that trains on, such as rank 2 of 4."""
+"""The recovery in which ranks leave or join while the job keeps training.
+
+If rank 2 of 4 dies, it runs once for the three survivors, and again when the replacement joins.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ from unbroken.training.session.generation import Generation, Handover, Owed
 
 @dataclass(frozen=True)
 class MembersChange(Regroup):
-    """See `Policy.regroup` for `report` and `admit`."""
+    """The cause that `Async` passes to `Session.regroup`. It forms the group and sends the state.
+
+    `report` is what this rank has applied and computed. With `admit`, the replacements join too.
+    """
 
     membership: Membership
     report: Report

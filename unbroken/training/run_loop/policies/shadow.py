@@ -12,8 +12,9 @@ class Shadow(Async):
     """As `Async`, but the last `shadows` replicas contribute no units, so the loss of that many
     does not slow training down.
 
-    A shadow applies every update. If it has mirrored the lost rank in the failed step, its
-    unsharded gradients replace the lost ones.
+    In each step a shadow *mirrors* another replica: it computes the same units. It also applies
+    every update. If it has mirrored the lost rank in the failed step, its unsharded gradients
+    replace the lost ones.
     """
 
     def deal(self, step: int, regular: Deal) -> Deal:

@@ -68,8 +68,10 @@ class ShadowCheck:
             if self._is_enabled
             else {}
         )
+        # A shadow's digest counts +1 and its owner's -1 for each shadow, so equal digests cancel.
         self._weight = (rank in self._owners) - list(self._owners.values()).count(rank)
         self._digest = 0
+        # The shadows take this many steps to mirror each other rank once.
         self._period = math.ceil(
             (len(deal.units) - len(deal.mirrored)) / max(1, len(deal.mirrored))
         )
@@ -91,7 +93,7 @@ class ShadowCheck:
         self._tap.close()
 
     def must_repeat(self, step: int, total: int) -> bool:
-        """Evaluate the sum of the ranks' terms.
+        """Return True if the step must be computed again, given the `total` of the ranks' terms.
 
         Call on all ranks. Raises ExchangeFailed if a collective fails.
         """

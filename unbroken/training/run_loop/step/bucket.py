@@ -86,8 +86,9 @@ class Bucket:
         self._device = device
         self._dtype = self._forms[0].dtype
         self._sum_type = sum_type(self._dtype)
-        # A single gradient is exact in its own dtype.
+        # A rank with one unit sends a gradient and not a sum, so the narrower dtype loses nothing.
         self._wire_type = self._dtype if shares.most_units == 1 else self._sum_type
+        # If so, the rank's first partial sum is accumulated in the buffer and sent from there.
         self.holds_first_node = self._wire_type is self._dtype
         self._layout = FlatLayout(
             [form.numel() for form in self._forms],
@@ -253,7 +254,8 @@ class Bucket:
         rows = scratch.get(f"received {hop.stage.stride}", len(hop.nodes) * width, dtype).view(
             -1, width
         )
-        # Then our own slice of the first source needs no copy.
+        # Rows that are added pair by pair need not lie in one tensor. This rank's own slice of the
+        # first source can then stay where it is, unless its dtype must be widened.
         can_stay = self._dtype is self._sum_type and hop.row_sum.is_pairwise
         stayed = None
         if hop.nodes:

@@ -119,7 +119,7 @@ class BufferMerge:
                 self._models.device
             )
             for index, part in zip(values, torch.split(flat, list(map(len, merged))), strict=True):
-                # The clone is aligned.
+                # A view as a wider dtype needs an aligned address, which the clone has.
                 integers[index].copy_(
                     part.clone().view(integers[index].dtype).view(integers[index].shape)
                 )

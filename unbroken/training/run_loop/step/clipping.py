@@ -30,6 +30,7 @@ _PEAK = 2.0**28 - 2.0**20
 """The largest element is scaled to this value, so that `_ROW` squares fit into an int64."""
 _ROW = 128
 _LIMB_BITS = 21
+"""The sum of all squares would overflow an int64, so it is kept as three digits (limbs)."""
 _CPU_CHUNK, _DEVICE_CHUNK = 1 << 16, 1 << 22
 """Elements processed at a time: few enough for the cache on a CPU, and enough to hide kernel
 launches elsewhere.
@@ -137,7 +138,7 @@ def integer_norm(
         all_reduce: Reduces an int64 tensor in place with the given `ReduceOp`.
     """
     dtype = torch.float64 if any(part.dtype is torch.float64 for part in parts) else torch.float32
-    # Keeps the scale finite.
+    # This lower bound on the peak keeps the scale finite if all elements are 0.
     smallest = parts[0].new_full((), torch.finfo(dtype).tiny * _PEAK, dtype=dtype)
     flats = [part.reshape(-1) for part in parts if part.numel()]
     extremes = torch.stack([smallest, *(value for flat in flats for value in torch.aminmax(flat))])
@@ -149,7 +150,7 @@ def integer_norm(
     limbs = _sum_squares(flats, scale)
     all_reduce(limbs, dist.ReduceOp.SUM)
     base = 1 << _LIMB_BITS
-    # Only with the carries propagated are the limbs independent of the rows.
+    # Propagate the carries first. Until then, the limbs depend on how elements fell into rows.
     middle = limbs[1] + limbs[0] // base
     total = (limbs[2] + middle // base).double() * base**2 + (
         middle % base * base + limbs[0] % base
@@ -202,7 +203,8 @@ def _is_first_copy(parameter: Any, rank: int) -> bool:
     if not sharded.is_distributed(parameter):
         return rank == 0
     mesh = parameter.device_mesh
-    # Then `rank` may have moved up, because a replica is absent.
+    # In a mesh of all ranks, the position is computed from `rank`. The mesh's own coordinate is out
+    # of date while a replica is absent, because the survivors are renumbered.
     spans_all = mesh.size() == dist.get_world_size()
     coordinate = np.unravel_index(rank, mesh.shape) if spans_all else mesh.get_coordinate()
     is_replica = any(

@@ -1,5 +1,7 @@
 """Estimate the gradient of lost units from the optimizer's momentum, which averages the recent
 gradients and costs no extra memory.
+
+Under `--compensate extrapolate`, the survivors do this instead of computing a lost rank's units.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Replace FSDP2's gradient reduction with the ordered one for the duration of a run.
 
-FSDP2 accumulates in sequence, and not along the tree. Dividing in float32 here also avoids rounding
-twice.
+FSDP2 adds each micro-batch's gradient to a running sum, and not along the tree over units. The
+replacement also divides the sum while it is still in float32, which avoids rounding twice.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from unbroken.training.run_loop.step.reduce_scatter import ShardSums
 
 @dataclass
 class Round:
-    """The state that the modules share during one backward pass.
+    """The state that the modules share during a *round*: one backward pass of all ranks together.
 
     Attributes:
         number: The index of the round in the step.

@@ -86,7 +86,7 @@ class ShardGatherer:
         for i in owners[rank]:
             for box, sender in self._senders[i].items():
                 received[sender] += _size(box.shape, self._places[i].dtype)
-        # With CPU offloading they differ.
+        # With CPU offloading, the shards are not on the device of the collectives.
         device = parts[0].device if parts else self._exchange.device
         frames = torch.cat(flat) if flat else torch.empty(0, dtype=torch.uint8, device=device)
         arrived = self._exchange.scatter(frames.to(self._exchange.device), sent, received).to(

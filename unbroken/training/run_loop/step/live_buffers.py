@@ -4,7 +4,7 @@ the beginning of the step.
 A forward may write a buffer in place or bind a new tensor to its name. If shape and dtype stay, the
 buffer is *written*. If it appears, disappears or changes form, it is *replaced*: later units on the
 rank see the new tensor, as in plain PyTorch, and at the end of the step all ranks take the lowest
-rank's. Caches (see `state.model_state`) are left alone.
+rank's. Buffers that `state.model_state` classifies as caches are left alone.
 
 Buffers are compared by value, because BatchNorm does not bump `tensor._version`. Unchanged ones are
 not averaged, which would round constants.

@@ -38,7 +38,7 @@ class Optimizers:
         self._state = state
         self.parameters = list(state.parameters().values())
         self._ran = {id(o): False for o in state.parts.optimizers.values()}
-        # The hooks hold this and `_ran`, not us: an optimizer may outlive the run.
+        # The hooks hold this list and `_ran` instead of `self`: an optimizer may outlive the run.
         self._allowed: list[Allowed] = [Allowed.NEVER]
         self._undone: list[Callable[[], None]] = []
         self.reads_norm = reads_norm
@@ -90,7 +90,7 @@ class Optimizers:
 
     @property
     def have_run(self) -> bool:
-        """Return True if any optimizer stepped in the loop's own update.
+        """Return True if any optimizer stepped inside `with run.update()`.
 
         A GradScaler may have skipped all of them.
         """
@@ -114,8 +114,8 @@ class Optimizers:
                 and len(optimizers) > 1
                 and any(_has_overflown(scaler, o) for o in optimizers)
             ):
-                # One norm of all gradients: it would carry the overflow of one optimizer to the
-                # others.
+                # Clipping uses one norm of all gradients, which would carry the overflow of one
+                # optimizer to the others. All of them therefore skip the step.
                 scaler.update()
                 return False, ""
         if clip_grad_norm is not None:
@@ -181,7 +181,7 @@ def _step_hooks(
                 "the optimizers of Run, or step them yourself inside `with run.update() as "
                 "update:`"
             )
-        # The first is the optimizer.
+        # The first positional argument is the optimizer, so a closure is the second.
         has_closure = (
             named.get("closure") or (arguments[1] if len(arguments) > 1 else None)
         ) is not None

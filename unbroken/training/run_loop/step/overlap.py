@@ -95,7 +95,7 @@ class EarlyStart:
         number, position = self._places[index]
         self._missing[number].discard(index)
         gradient = dense(parameter.grad)
-        # While it is still in the cache.
+        # Copy the gradient into its bucket at once, while it is still in the processor's cache.
         if gradient is not None and self._reduction.put(number, position, gradient):
             self._release([index])
         while (number := self._reduction.num_started) < len(self._buckets) and not self._missing[

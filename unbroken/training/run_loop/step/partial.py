@@ -34,7 +34,7 @@ class Partial(NamedTuple):
 def shift_of(weight: int, samples: int) -> int:
     """Return the exponent of the largest power of two <= weight / samples.
 
-    That factor is kept out of the unit's loss.
+    That factor is kept out of the unit's loss. For 3,000 tokens in 8 samples it is 256, or 2^8.
     """
     if weight < 1:
         return NO_SHIFT

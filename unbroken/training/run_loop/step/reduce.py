@@ -156,7 +156,7 @@ class OrderedReduction:
         """The peak memory of the reduction, for the parameters that are trainable now."""
 
         self.buckets: list[Bucket] = []
-        self._newcomers: list[Bucket] = []
+        self._newcomers: list[Bucket] = []  # for loose tensors that have had a value in this pass
         self._loose = list(range(len(tensors)))  # the tensors without a bucket
         self._idle_passes = np.full(len(tensors), IDLE_PASSES)
         self._scratch = Scratch(exchange.device)
@@ -305,7 +305,8 @@ class OrderedReduction:
         try:
             for bucket in self.buckets[self._num_sent :]:
                 self._send(bucket)
-            # First, so that the next collective confirms the buckets as `Exchange.confirm` would.
+            # Wait for the buckets first, so that the collective in `share_facts` confirms them as
+            # `Exchange.confirm` would.
             self._wait()
             step = share_facts(
                 self._exchange,
@@ -317,7 +318,8 @@ class OrderedReduction:
                 raise ExchangeFailed("gradients had been sent that are not this attempt's")
             self._reduce_newcomers(step)
         except ExchangeFailed:
-            # Typically, a rank died before the first collective.
+            # If no bucket's exchange has begun, this rank's sums are intact and can be kept. That
+            # is typical when a rank has died before the step's first collective.
             if is_intact and len(self._queued) == len(self.buckets):
                 self.salvaged = self.held()
             self.close()

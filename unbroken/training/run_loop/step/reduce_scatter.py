@@ -1,5 +1,7 @@
-"""Reduce-scatter a module's gradients along the tree over units, as `core.order.schedule`
-plans it.
+"""Sum the gradients of an FSDP2 module along the tree over units, so that each rank gets its shard.
+
+`fsdp.py` calls this in place of FSDP2's reduce-scatter, once per *round* (backward pass).
+`core.order.schedule` plans the *stages*, each of which is an all-to-all within groups of ranks.
 """
 
 from __future__ import annotations
@@ -140,7 +142,7 @@ class ShardSums:
 
 
 class PrivateGroup:
-    """A stage's process group for policies under which replicas outlive each other.
+    """A stage's process group under the async and shadow policies, which survive a lost replica.
 
     It has the methods that `ShardSums` calls.
 

@@ -1,4 +1,4 @@
-"""Assign units to the ranks of a sharded model.
+"""Find each rank's data-parallel position in a sharded model, which decides the units that it gets.
 
 Tensor-parallel ranks compute the same units; data-parallel ranks divide them.
 
@@ -25,7 +25,8 @@ from unbroken.training.collectives.exchange import Exchange
 class Roles:
     """Data-parallel `rank` and `world_size`.
 
-    Each data rank has `degree` tensor-parallel ranks, whose first reports the units.
+    Each data rank consists of `degree` tensor-parallel ranks. The one that `is_first` reports their
+    units.
     """
 
     rank: int = 0
@@ -44,7 +45,8 @@ def roles_of(state: TrainingState, exchange: Exchange) -> Roles:
     Without any, all ranks are data parallel. Raises Refused for another mesh order.
     """
     rank, world_size = exchange.rank, exchange.world_size
-    # Possible only without tensor parallelism.
+    # The group is smaller than the job while ranks are absent under the async or shadow policy.
+    # Those policies refuse tensor parallelism.
     is_shrunk = dist.is_initialized() and world_size < dist.get_world_size()
     if not state.is_sharded or is_shrunk:
         return Roles(rank, world_size)

@@ -1,5 +1,7 @@
 """Complete the tree over units on a matrix whose rows are partial sums, with a number of kernels
 logarithmic in the number of rows.
+
+A `Bucket` calls this after each hop, with one row for each partial sum that it has received.
 """
 
 from __future__ import annotations

@@ -119,12 +119,13 @@ class ShardedUpdate(Update):
 
     Each round gathers the units' weights before backward, which synchronizes the device. A
     collective that fails in forward or backward raises in the user's loop and is not retried in
-    place. With `outlives_replicas`, that only holds within a replica.
+    place. With `outlives_replicas`, which the async and shadow policies set, that holds only for
+    the collectives within a replica.
 
     Attributes:
         num_rounds: The number of backward passes that every rank must run, or 0 if data-parallel
             ranks do not communicate in them.
-        added_bytes: See `added_device_bytes`.
+        added_bytes: An upper bound on the device memory that is needed beyond plain FSDP2.
     """
 
     def __init__(
@@ -213,9 +214,9 @@ class ShardedUpdate(Update):
                 all_to_all_once(group, stage.size, device).wait()
 
     def redeal(self, deal: Deal) -> None:
-        """Also plan the rounds.
+        """Reduce over this deal's units from the next step on, and plan its rounds.
 
-        A shadow's are padding for the reduce-scatter, and dropped units need none.
+        A shadow's rounds are padding for the reduce-scatter, and dropped units need no round.
         """
         super().redeal(deal)
         computed = deal.units

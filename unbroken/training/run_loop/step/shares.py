@@ -45,8 +45,10 @@ class Hop:
 class Shares:
     """The units of each rank, and the tree nodes that cover them.
 
+    A rank with units 0 to 2 has two nodes in its `covers`: the sum of units 0 and 1, and unit 2.
+
     Args:
-        interleave: See `blocks`.
+        interleave: How many consecutive ranks take their units round-robin (see `blocks`).
         dealt: The units of each rank, instead of the regular blocks.
         rank: The rank whose hops are wanted.
         per_host: How many consecutive ranks share a host. With 0, all ranks meet in one hop.

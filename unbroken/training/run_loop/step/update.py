@@ -80,8 +80,8 @@ class Update:
         exchange: The data-parallel ranks.
         full_weight: The samples in a full step. Defaults to one per unit.
         silence: Disable DDP's own reduction.
-        interleave: See `blocks`.
-        per_host: See `Shares`.
+        interleave: How many consecutive ranks take their units round-robin (see `blocks`).
+        per_host: How many consecutive ranks share a host, or 0 to ignore hosts.
     """
 
     def __init__(
@@ -154,7 +154,8 @@ class Update:
             return
         if self._layout is not None:
             self._early.close()
-        if layout != self._layout:  # only then, because all ranks must have the same buckets
+        # A new tensor of the same form keeps the reduction, as all ranks need the same buckets.
+        if layout != self._layout:
             if self._layout is not None:
                 self.reduction.close()
             rows = [torch.empty(len(p), dtype=torch.float32, device="meta") for p in sparse]
@@ -177,11 +178,12 @@ class Update:
     def redeal(self, deal: Deal) -> None:
         """Reduce over this deal's units from now on.
 
-        Call on all ranks, before `begin`. After a change, one step overlaps nothing.
+        Call on all ranks, before `begin`. The first step after a change sends no gradients during
+        backward.
         """
         self._dealt = deal.units
         if deal.units != tuple(self.reduction.shares.blocks):
-            self._layout = []
+            self._layout = []  # differs from every layout, so the reduction is rebuilt
             self._refresh_layout()
 
     def resume(self, finished: Finished) -> None:
@@ -402,6 +404,7 @@ class Update:
         waits for others.
         """
         replaced = self._buffers.undo()
+        # Only in the plain case can finished units enter the next attempt after a failure.
         can_keep = not (replaced or self._lazy.pending or self._turn or self._state.is_sharded)
         if self._lazy.pending:
             waiting()
@@ -487,11 +490,15 @@ class Update:
         careful: bool = False,
         lost_share: float = 0.0,
     ) -> Applied:
-        """Unscale, clip, optimizers, schedulers, zero_grad. All ranks do the same on the same bits.
+        """Unscale and clip the gradients, step the optimizers and schedulers, and clear `.grad`.
 
-        skip: why the step must not be applied. check_norm: skip it, too, where the clip norm is not
-        finite. careful: where any gradient is not, which costs a pass over them. Buffers of a
-        skipped step are those of its beginning. lost_share: see `extrapolate`.
+        All ranks do the same on the same bits. A skipped step leaves the buffers as it found them.
+
+        Args:
+            skip: The reason why the step must not be applied, or "".
+            check_norm: Also skip the step if the clip norm is not finite.
+            careful: Also skip it if any gradient is not finite, which costs a pass over them.
+            lost_share: The share of the samples whose gradient is estimated from the momentum.
         """
         applied, reason = False, skip
         self.optimizers.unread = None
@@ -525,8 +532,8 @@ class Update:
         self.optimizers.allow_step(allowed)
 
     def deliver(self, reduced: Reduced) -> None:
-        """Put the reduced gradients into `.grad`, and the buffers' new values into place: the loop
-        applies them by itself.
+        """Put the reduced gradients into `.grad` and the buffers' new values into place, for a loop
+        that steps the optimizers itself in `run.update()`.
         """
         self.optimizers.unread = None
         self._deliver(reduced)
@@ -592,7 +599,7 @@ def _applied(facts: StepFacts, status: Literal["applied", "skipped"], reason: st
 
 
 def check_clip(norm: float | None) -> None:
-    """ValueError or TypeError unless this is a norm that gradients can be clipped to."""
+    """Raise ValueError or TypeError unless gradients can be clipped to this norm."""
     if norm is None:
         return
     if isinstance(norm, bool) or not isinstance(norm, int | float):
@@ -624,8 +631,8 @@ def _touched_rows(gradient: torch.Tensor | None) -> torch.Tensor | None:
 
 
 def refuse_scaled(scaler: Any, loss: torch.Tensor) -> None:
-    """RuntimeError for what comes from `scaler.scale(...)`: it would be scaled twice, and the
-    gradient be too large by the scale.
+    """Raise RuntimeError for a loss that comes from `scaler.scale(...)`. It would be scaled twice,
+    so the gradient would be too large by the scale.
     """
     if scaler is None or loss.grad_fn is None or loss.grad_fn.name() != "MulBackward0":
         return  # reading a saved tensor of an activation checkpoint would recompute it

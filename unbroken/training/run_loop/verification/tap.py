@@ -1,4 +1,7 @@
-"""Hash the gradient of a single unit, before it is added to any other."""
+"""Hash the gradient of a single unit, before it is added to any other.
+
+`Verifier` and `ShadowCheck` compare these hashes between two ranks that compute the same unit.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,7 @@ class GradientTap:
     def backward(self, loss: torch.Tensor | None, weight: int, samples: int) -> None:
         """Run the backward pass of a discarded unit, scaled as that of its owner."""
         if loss is not None:
-            # A subclass would count it as a round of the step.
+            # `ShardedUpdate.backward` would count this pass as a round of the step.
             Update.backward(self._update, loss, weight, samples)
         elif weight:
             self._update.take_over(weight, samples)
@@ -93,7 +96,8 @@ class GradientTap:
             for parameter in self._state.parameters().values()
             if id(parameter) not in scattered
         ]
-        # A script may edit `.grad.data`.
+        # A script that runs backward itself may edit `.grad.data`, which changes no version
+        # counter. The hashes from the background thread are then not used.
         pending = [None if loss is None else self._unchanged(parameter) for parameter in parameters]
         rest = iter(
             tensor_fingerprints(

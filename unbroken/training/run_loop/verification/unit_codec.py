@@ -1,6 +1,6 @@
-"""Serialize a micro-batch for another rank, without pickle.
+"""Serialize a micro-batch, so that the `Verifier` can send it to the rank that recomputes it.
 
-No module is imported and no constructor runs.
+Unlike pickle, decoding imports no module and runs no constructor.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def _encode(value: Any) -> Any:
     if value is None or kind in (bool, int, float, str, bytes):
         return value
     if kind is torch.Tensor and value.layout == torch.strided and not value.is_nested:
-        # Kernels are chosen by memory format.
+        # Keep the order of the strides, because torch chooses its kernels by memory format.
         order = sorted(range(value.ndim), key=lambda dim: -value.stride(dim))
         packed = Packed.of(value.permute(order))
         return [

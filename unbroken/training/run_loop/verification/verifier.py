@@ -139,6 +139,8 @@ class Verifier:
         draw = random.Random(stream_seed(state.streams.seed, step, 0, "verify"))
         self._step = step
         self._turn = turn
+        # Each rank recomputes the units at these positions in the block of the rank that is
+        # `_offset` places after it.
         self._positions = draw.sample(range(self._most_units), rounds)
         self._offset = draw.randint(1, max(1, self._roles.world_size - 1))
         self._chosen = self._units_of(self._roles.rank)
@@ -199,6 +201,8 @@ class Verifier:
         first = [self._digests.get(unit, _NOT_COMPUTED) for unit in self._chosen] or [
             _NOT_COMPUTED
         ] * len(results)
+        # For each rank, the table has the digests of its own units and of those that it has
+        # checked. The roll puts each owner's digests beside those of its checker.
         table = self._gather([first, results])
         owned, checked = np.roll(table[:, 0], -self._offset * degree, axis=0), table[:, 1]
         compared = (owned != _NOT_COMPUTED) & (checked != _NOT_COMPUTED)
@@ -249,8 +253,10 @@ class Verifier:
         )
 
     def _runs_same_kernels(self) -> bool:
-        """Return True if the ranks have agreed before, or one is known to be faulty, and cuDNN
-        cannot choose other kernels since.
+        """Return True if different kernels are an unlikely cause of a mismatch.
+
+        That is so if a rank's device is known to be faulty. It is also so if the ranks have agreed
+        before, and cuDNN's benchmark mode cannot have chosen other kernels since.
         """
         is_known = any(
             self._connections.exchange.share(
