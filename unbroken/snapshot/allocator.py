@@ -1,4 +1,4 @@
-"""Create slots in memory or, if that is short, on disk.
+"""Create slots for the agent's `SlotTable`: in memory or, if that is short, on disk.
 
 The files start sparse, and all ranks allocate their pages in parallel.
 """
@@ -21,7 +21,9 @@ too.
 """
 
 RUN_DISK_SHARE = 0.05
-"""With more, slots prefer another disk. The job itself keeps many checkpoints of their size."""
+"""If slots need more than this share of the free space on the run folder's disk, they prefer
+another disk. The job needs that space for many checkpoints of the same size.
+"""
 
 
 def create_slot(
@@ -44,7 +46,7 @@ def create_slot(
         promised_bytes: Memory of other slots that is not allocated yet.
         directory: Where a slot on disk goes, or "" to allow only memory.
         on_disk: Use the disk even if there is enough memory now.
-        frozen_id: See `Slot.frozen_id`.
+        frozen_id: The id of a slot for frozen tensors, or 0 for a slot for snapshots.
         promised_disk_bytes: Disk space of other slots that is not allocated yet.
 
     Raises:

@@ -1,7 +1,8 @@
 """Download pieces over several connections, from all the nodes that hold them.
 
-Small pieces share a request, and a large one is split among requests. Each request goes to the
-holder that has the fewest in progress, so a slow link gets less of the work.
+A node that replaces a lost one gets its state in this way, for example. Small pieces share a
+request, and a large one is split among requests. Each request goes to the holder that has the
+fewest in progress, so a slow link gets less of the work.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ BATCH_BYTES = 16 << 20
 """The size of a request. It makes the cost of a request negligible."""
 
 NUM_STREAMS = 4
-"""The connections for each holder. One is limited by a core at each end."""
+"""The connections for each holder. A single connection is limited by one core at each end."""
 
 MAX_STREAMS = 8
 

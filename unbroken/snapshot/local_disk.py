@@ -46,7 +46,7 @@ class Listing(Struct, frozen=True):
     """The files of one snapshot.
 
     Attributes:
-        nonce: Of its generation, so that no other run or generation can use it.
+        nonce: The nonce of its generation, so that no other run or generation can use it.
         own: The slot of each rank of the node, with that of its frozen tensors or "".
         copies: The parts of other nodes, each with its slots.
     """
@@ -76,13 +76,13 @@ class _Content(NamedTuple):
 
 
 class LocalDisk:
-    """One agent's directory. Call its methods from one thread at a time.
+    """The directory in which one agent keeps snapshots. Call it from one thread at a time.
 
     Args:
-        folder: On a local disk.
+        folder: The FOLDER of the layout above, on a local disk.
         run: Names the run folder and the lineage.
-        first_rank: Of the agent. It takes another agent's directory if its own is absent, because
-            a host may have other ranks in the next launch.
+        first_rank: The first rank of the agent's node. An agent takes another agent's directory if
+            its own is absent, because a host may have other ranks in the next launch.
 
     Raises:
         OSError, UnbrokenError: The folder cannot be used.
@@ -121,7 +121,7 @@ class LocalDisk:
             for name, content in missing.items():
                 self._create(name, content.write)
             if stamps != [slot.stamp for slot in slots if slot.is_ready]:
-                return num_bytes  # a restart has discarded it
+                return num_bytes  # a restart has discarded the snapshot meanwhile
             encoded = msgspec.json.encode(listing)
             self._create(_name_of(listing), lambda fd: _write_all(fd, memoryview(encoded)))
             sync_directory(os.fspath(self.path))
@@ -152,7 +152,7 @@ class LocalDisk:
         os.close(self._lock)
 
     def _open(self, listing: Listing, frozen: dict[str, Slot]) -> Found | None:
-        """A node's copies are offered only beside its own part."""
+        """Open a snapshot. If this node's own slots cannot be read, leave out its copies too."""
         try:
             with contextlib.ExitStack() as undo:
                 own = [undo.enter_context(self._slot(name)) for name, _ in listing.own]
@@ -182,7 +182,7 @@ class LocalDisk:
         return contextlib.closing(slot)
 
     def _listings(self) -> list[Listing]:
-        """Return those that can be read, newest first."""
+        """Return the listings that can be read, newest first."""
         found = []
         for path in self.path.glob("*.json"):
             with contextlib.suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError):
@@ -235,7 +235,10 @@ def _plan(
     slots: Sequence[Slot],
     copies: Mapping[SnapshotPart, MemorySource],
 ) -> tuple[Listing, dict[str, _Content]]:
-    """Frozen tensors get files that are named by their content, and are written only once."""
+    """Return a snapshot's listing, and the content of each of its files.
+
+    Frozen tensors get files that are named by their content, and are written only once.
+    """
     contents: dict[str, _Content] = {}
 
     def add(kind: str, rank: int, hashes: Iterable[bytes] | None, content: _Content) -> str:
@@ -304,7 +307,7 @@ def _slot_of(snapshot: SnapshotId, rank: int, pieces: Sequence[Staged]) -> _Cont
 
 
 def _pieces_of(slot: Slot) -> Iterator[Staged]:
-    """Their views keep the file mapped after the slot is closed."""
+    """Yield a slot's pieces. Their views keep the file mapped after the slot is closed."""
     index, data = slot.index(), slot.data()
     for placed, hashes in zip(index.pieces, slot.hashes(index), strict=True):
         view = data[placed.offset : placed.offset + placed.size_bytes]

@@ -1,6 +1,7 @@
 """Verified range reads of one node's part of a memory snapshot.
 
-`snapshot.transfer` offers the same interface over the network.
+A restore reads from `Source` objects, so it need not know where the bytes are. `MemorySource` has
+them in this process, and `PeerSource` of `transfer.py` asks another node.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Key(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A `Staged` piece without its bytes."""
+    """The description and the hashes of a staged piece, without its bytes."""
 
     rank: int
     piece: Piece
@@ -86,7 +87,8 @@ class MemorySource:
     """A `Source` in this process: mapped slots, or the copy of a peer's. It is thread-safe.
 
     Attributes:
-        original: For a copy, all pieces of its original. It omits those that have replicas.
+        original: For the copy of a peer's part, all pieces that the peer has listed. The copy
+            itself omits the pieces that have replicas.
     """
 
     layout_id = ""

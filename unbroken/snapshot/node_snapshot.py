@@ -61,7 +61,7 @@ class Staged(NamedTuple):
 class Verifier:
     """Verifies a piece block by block, while other threads scan and hash the same blocks.
 
-    They may come in any order.
+    Those threads may call `advance` in any order.
     """
 
     def __init__(self, staged: Staged) -> None:
@@ -83,7 +83,7 @@ class Verifier:
 
 
 class NodeSnapshot:
-    """The snapshot of one step on one node. Only the indexes are read.
+    """The snapshot of one step on one node. The constructor reads only the slots' indexes.
 
     Args:
         slots: The slots of all ranks of the node and the frozen slots that they depend on, in any
@@ -175,7 +175,7 @@ class NodeSnapshot:
 
     @cached_property
     def _logical(self) -> tuple[list[_Listed], list[dict[int, _Listed]]]:
-        """The logical pieces that are equal on all ranks, and each other one on its holders.
+        """The logical pieces that are equal on all ranks, and all other logical pieces by rank.
 
         Most pieces are of the first kind, which sets find without a Python call for each.
         """

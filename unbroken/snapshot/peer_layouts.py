@@ -1,8 +1,8 @@
 """Find out which node holds which shards, without every node asking every other one at each
 snapshot.
 
-Each part of a snapshot carries an id of its layout. A node fetches a layout only if its id is new,
-as after the optimizer's first step.
+A node's *layout* lists its logical pieces and shards. Each node's part of a snapshot carries an id
+of that layout. A node fetches a layout only if its id is new, as after the optimizer's first step.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def layout_id(slots: Sequence[Slot]) -> str:
 
 
 class Layouts:
-    """Remembers the layouts of the last snapshot.
+    """An agent's cache of the layouts that the nodes had at the last snapshot.
 
     It is thread-safe without a lock, so that a slow copy never delays a checkpoint.
     """

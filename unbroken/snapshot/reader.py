@@ -1,5 +1,8 @@
-"""Read any box of a snapshot from the nearest source that verifies: local memory, a peer's memory,
-then the checkpoint in storage.
+"""Read a rank's state for a restore, from the nearest source that verifies: local memory, a peer's
+memory, then the checkpoint in storage.
+
+The rank may ask for any region (*box*) of a tensor. After a change from 8 ranks to 4, for example,
+each of its shards is assembled from two saved ones.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ class SnapshotReader:
         pieces: The logical pieces by pointer, with sharded tensors described as a whole.
         world_size: The number of ranks that saved the step.
         bytes_from: The bytes read so far from "memory", "peer" and "storage".
-        checksums: By pointer, those of the logical pieces that were hashed on arrival from a peer.
+        checksums: The checksums of the logical pieces that have arrived from a peer, by pointer.
         has_assembled: A box was put together from other shards, so no stored checksum covers it.
 
     Raises:
@@ -144,7 +147,8 @@ class SnapshotReader:
     def _from_memory(self, boxes: Mapping[str, Box | None]) -> Iterator[tuple[str, Buffer]]:
         """Yield the boxes that verify.
 
-        Those that a peer holds whole come in batches, because there are thousands of small ones.
+        The boxes that a peer holds whole come in batches, because there are thousands of small
+        ones.
         """
         left = dict(boxes)
         entries_of = functools.cache(lambda number: self._sources[number].entries())

@@ -4,7 +4,7 @@ Requests and replies are signed with the job's secret, which never travels.
 
 A signature covers the length and the XXH3 checksum of the body. It rejects strangers, impostors and
 corruption at memory bandwidth. It does not hide the data, and XXH3 does not resist an attacker who
-can rewrite packets. Both need TLS: see `tls_context`.
+can rewrite packets. Protection against either needs TLS: see `tls_context`.
 """
 
 from __future__ import annotations
@@ -201,7 +201,7 @@ class _Handler(BaseHTTPRequestHandler):
                     _step_back(self.connection)
                 if check is not None:
                     checksum = _checksum_of(parts)
-                    # After the checksum, which then lets the client notice any later change.
+                    # Check last: the checksum shows the client any change after this point.
                     check()
             except Exception as error:  # noqa: BLE001  no request may end the server
                 parts = [describe(error).encode(errors="replace")]

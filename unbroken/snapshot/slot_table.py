@@ -61,7 +61,10 @@ class _Entry:
 
 
 class SlotTable:
-    """All slots this agent made.
+    """The agent's table of the slots on its node.
+
+    `give` hands slots to a rank, `cuts` finds the complete snapshots in them, `hold` keeps one from
+    being overwritten, and `sweep` closes the slots that nothing needs.
 
     A slot's number is unique for the life of the table; a rank's slots are those it was given last.
     """
@@ -85,13 +88,13 @@ class SlotTable:
         return sum(slot.size_bytes for slot in self._all() if not slot.is_on_disk)
 
     def need(self, rank: int, size_bytes: int, num: int) -> list[Slot]:
-        """Return `num` memory slots for a rank. See `give`."""
+        """Return `num` memory slots of at least `size_bytes` for a rank, as `give` does."""
         return self.give(rank, NeedSlots(size_bytes=size_bytes, num=num))
 
     def give(self, rank: int, request: NeedSlots) -> list[Slot]:
         """Return a rank's slots, reusing those that fit.
 
-        The others remain until `sweep` finds that no cut needs them.
+        The rank's other slots remain until `sweep` finds that no cut needs them.
 
         Raises:
             UnbrokenError: There is not enough memory or disk space.
@@ -114,7 +117,7 @@ class SlotTable:
         had = sorted(
             self._given.get(rank, []), key=lambda number: not self._entries[number].slot.is_ready
         )
-        if request.on_disk >= num:  # the job needs the memory
+        if request.on_disk >= num:  # the job needs the memory, so reuse only slots on disk
             had = [number for number in had if self._entries[number].slot.is_on_disk]
         given = [
             number
@@ -131,7 +134,7 @@ class SlotTable:
             self._next += 1
         self._given[rank] = given
         self.num_slots = num
-        self.charge(0.0)  # new slots start from the same count
+        self.charge(0.0)  # adds nothing, but writes the present total into the new slots
         return [self._entries[number].slot for number in given]
 
     def take_back(self) -> None:

@@ -73,9 +73,10 @@ _STEP_DIGITS_BYTES = 64
 
 
 class Hashes(NamedTuple):
-    """`checksum` verifies the stored bytes.
+    """The two hashes that a slot stores for each piece.
 
-    `fingerprint` compares replicas. They are equal except for tensors on an accelerator.
+    `checksum` verifies the stored bytes, and `fingerprint` compares replicas. They are equal except
+    for tensors on an accelerator.
     """
 
     checksum: bytes
@@ -122,7 +123,10 @@ def slot_bytes(index: SlotIndex) -> int:
 
 
 class Contents:
-    """What follows from an index's pieces alone. Most snapshots have the same as the last."""
+    """The encoded list of a slot's pieces, and their positions in its data area.
+
+    The newest one is cached, because most snapshots have the same pieces as the one before.
+    """
 
     _newest: ClassVar[Contents | None] = None
 
@@ -150,7 +154,7 @@ class Contents:
 
     @classmethod
     def of(cls, index: SlotIndex) -> Contents:
-        """Safe in any thread."""
+        """Return the contents of an index, from the cache if possible. Safe in any thread."""
         contents = cls._newest
         if contents is None or contents._placed is not index.pieces:
             contents = cls._newest = cls(index)
@@ -158,9 +162,10 @@ class Contents:
 
 
 class Slot:
-    """One mapped memory file of `size_bytes`.
+    """A file of `size_bytes` that a worker and its agent both map. The object owns `fd`.
 
-    Owns `fd`. One writer, the trainer; the agent reads, holds and frees.
+    The worker is its only writer: it calls `claim`, `begin` and `finish`. The agent reads, holds
+    and frees it. A docstring that begins with "Agent:" marks a method for the agent.
     """
 
     _mapped_ahead: ClassVar[dict[tuple[int, int], mmap.mmap]] = {}
@@ -182,7 +187,10 @@ class Slot:
 
     @classmethod
     def map_ahead(cls, slots: Sequence[Slot]) -> None:
-        """Let later objects for these files, and for no others, use their populated mappings."""
+        """Map these slots now, so that a later `Slot` for the same file reuses the mapping.
+
+        A hot standby does this while it waits. Each call replaces the mappings of the one before.
+        """
         filled = [slot for slot in slots if not slot.is_on_disk and not slot.unallocated_bytes]
         for slot in filled:
             slot.populate()
@@ -307,8 +315,8 @@ class Slot:
                 fill_memory(self.fd, offset, min(_FILL_BYTES, self.size_bytes - offset))
 
     def populate(self, size_bytes: int = 0) -> None:
-        """Map those pages at once, which is several times faster than taking a fault on the first
-        write to each.
+        """Map the allocated pages at once, which is several times faster than taking a fault on the
+        first write to each.
         """
         if not self.is_mapped:
             map_pages(self._view[: size_bytes or self.size_bytes])

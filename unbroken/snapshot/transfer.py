@@ -1,7 +1,7 @@
 """Read snapshots from the memory of other nodes' agents, over `snapshot.signed_http`.
 
 The server sends whole pieces straight from the slot, and `snapshot.download` hashes them only on
-arrival. A part of a piece has no checksum, so the server checks the piece first. The training
+arrival. A range within a piece has no checksum, so the server checks the piece first. The training
 process group is not used, because it is broken exactly when recovery needs it.
 """
 
@@ -48,10 +48,11 @@ _clock = SystemClock()
 
 
 class Offer(Struct, frozen=True):
-    """An agent's answer to a node that has new ranks.
+    """What an agent can send to a node that has new ranks, and that fetches their state ahead of
+    the restore (`agent/early_fetch.py`).
 
     Attributes:
-        snapshots: The parts that it has of each snapshot.
+        snapshots: The parts that the answering agent has of each snapshot.
         keys: The pieces of the last node with those ranks, if it has a copy of that node.
         holders: The agents that the node should ask. Only the coordinator knows them.
     """
@@ -111,7 +112,7 @@ class SnapshotServer(HttpServer):
     def _answer(
         self, verified: dict[object, set[Key]], request: bytes
     ) -> tuple[Sequence[bytes | memoryview], Callable[[], None] | None]:
-        """`verified` holds the pieces that were checked for this connection."""
+        """Answer one request. `verified` holds the pieces that were checked for this connection."""
         snapshot, rank, question = msgspec.msgpack.decode(request, type=_Request)
         if isinstance(question, _GetOffer):
             return [msgspec.msgpack.encode(self._offer(question.first_rank))], lambda: None
@@ -206,7 +207,7 @@ class PeerSource:
             yield from self._download(batch, places, is_urgent=True)
 
     def pull(self, entries: Sequence[Entry], target: memoryview) -> Iterator[memoryview]:
-        """Like `read_all`, but into `target` and with low priority."""
+        """Download whole pieces into `target` with low priority, and yield their verified bytes."""
         ends = itertools.accumulate((entry.size_bytes for entry in entries), initial=0)
         places = [target[start:end] for start, end in itertools.pairwise(ends)]
         return self._download(entries, places, is_urgent=False)

@@ -1,6 +1,10 @@
 """What the processes of an attached command ask of the outermost launcher on their node.
 
-The requests use the socket of `link.py`, and `cluster/attached` answers them.
+The requests use the socket of `link.py`, and `cluster/attached` answers them. They concern the
+restart of single programs, the numbers of the trainings, and the job's files. For example, a set-up
+that is about to overwrite a file first sends `Overwriting`.
+
+*Repeated code* is the code that a restart runs again, such as the set-up.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ PLACEHOLDER = "UNBROKEN_PLACEHOLDER"
 
 
 def own_placeholder() -> int:
-    """Return 0 if this process restarts with the whole command."""
+    """Return the pid of this process's placeholder, or 0 if it restarts with the whole command."""
     return int(os.environb.get(PLACEHOLDER.encode(), 0))
 
 
@@ -46,7 +50,10 @@ class Exited(_Request, frozen=True):
 
 
 class MayTrain(_Request, frozen=True):
-    """A program has loaded a training loop or a trainer, or `has_stepped` unattached."""
+    """A program has loaded a training loop or a trainer.
+
+    With `has_stepped`, it has trained without a run, or in one that it has opened itself.
+    """
 
     has_stepped: bool = False
 
@@ -92,7 +99,10 @@ class Repeating(_Request, frozen=True):
 
 
 class AboutRun(_Request, frozen=True):
-    """Rank 0 sends these. With `is_changed`, the launch has other arguments or files."""
+    """The base class of rank 0's reports about the training with this `number`.
+
+    With `is_changed`, the launch has other arguments or files than the one before.
+    """
 
     number: int
     step: int
@@ -100,7 +110,10 @@ class AboutRun(_Request, frozen=True):
 
 
 class RunOpened(AboutRun, frozen=True):
-    """With `is_repeat`, an earlier start has got this far too. `folder` is the working one."""
+    """The run is open. With `is_repeat`, an earlier start has got this far too.
+
+    `folder` is the working directory.
+    """
 
     is_repeat: bool
     has_one_node: bool
@@ -182,12 +195,12 @@ Request = Exited | MayTrain | Waiting | Disowning | AboutTraining | AboutFiles
 
 
 class Answer(Struct, kw_only=True):
-    """Each request uses some of these.
+    """The launcher's answer. Each kind of request uses only some of the fields.
 
     Attributes:
         variables: Tells a placeholder to start its program, with these further variables.
-        index, number: Those of the training.
-        is_guess: The launcher has guessed that run, whose program had other arguments.
+        index, number: The training's place in its program from 0, and in the command from 1.
+        is_guess: No run had this program's arguments, so `number` is the launcher's guess.
         repeats_set_up: The program has run its set-up with the launch record of another run.
         is_finished: The run was at its end already.
         versions: The copies to read in place of some files.

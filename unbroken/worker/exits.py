@@ -1,4 +1,4 @@
-"""Report the exception that ends a worker, and keep our own from an attached script (I28).
+"""Report the exception that ends a worker, and hide ours from an attached script (I28).
 
 Such a script knows nothing of restarts and stops. Its `except` would take our request for a failed
 training and go on, and its `finally` would save an unfinished model as the final one.
@@ -156,7 +156,7 @@ def _needs_no_traceback(error: BaseException) -> bool:
     """Return True for the consequence of another process's error."""
     if isinstance(error, StepLost):
         return error.__cause__ is not None
-    # A worker that does not fail need not import it.
+    # The import is here because a worker that does not fail never needs it.
     from unbroken.diagnosis.errors import is_consequence
 
     return is_consequence(error)
@@ -180,7 +180,7 @@ def write_error_file(error: BaseException, frames: TracebackType | None) -> None
 
 
 def store_error(path: str, text: str) -> None:
-    """The first error stays."""
+    """Write an error file atomically, unless there is one: the first error stays."""
     if not path or os.path.exists(path):
         return
     try:

@@ -1,7 +1,7 @@
-"""Tell the supervisor that this process is about to meet other ranks, which no launcher of ours has
-started.
+"""Form a job from ranks that a platform has started, each with its own `unbroken run --attach`.
 
-`cluster/pool/given_ranks.py` has the supervisor's part.
+When the script reaches `init_process_group`, a patch tells this process's supervisor its rank, and
+waits until the supervisors of all ranks have met. `cluster/pool/given_ranks.py` has their side.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A process calls `begin` first thing if its command line suggests that it will launch workers. The
 server then imports torch, and waits. `ForkServer.open` adopts it, and sends what it would have
-started a server with. A wrong guess costs only time on another core: see `adopt` and
-`early_environment.affects_imports`.
+started a server with. A wrong guess costs only time on another core: `adopt` discards a server that
+does not fit, and the server starts again if a variable that affects its imports has changed.
 
 This module has no slow import.
 """

@@ -1,5 +1,7 @@
-"""What a failing worker leaves for the launcher besides its error file, and whether its traceback
-is worth printing.
+"""What a failing worker leaves for the launcher beside its error file, such as its stacks.
+
+This module also decides whether a traceback is worth printing: if eight ranks raise the same error,
+only the first prints it.
 """
 
 from __future__ import annotations
@@ -22,10 +24,10 @@ STACK_SUFFIX = ".stack"
 """Added to the name of a worker's error file."""
 
 OUTPUT_SUFFIX = ".output"
-"""Likewise, for the last output of a worker that has failed. The launcher writes this file."""
+"""The suffix for the last output of a worker that has failed. The launcher writes this file."""
 
 RECORDER_SUFFIX = ".collectives-"
-"""Likewise, for the flight recorder's dump.
+"""The suffix for the dump of torch's flight recorder, which lists the recent collectives.
 
 NCCL's watchdog writes it before an abort, and appends the rank.
 """

@@ -1,6 +1,9 @@
 """The link between a launcher and the processes below it: lines of JSON on a Unix socket in the
 launcher's private folder.
 
+A process calls `tell` with one of the messages below, such as `tell(Stepped())` after its first
+step. `cluster/pool/links.py` receives them.
+
 Each request has a connection of its own, so any descendant can make one, whatever wrappers lie
 between. The answer is always the `Launch`. Under another launcher there is no socket and no answer.
 No agent is involved, so the link also works when the coordinator's node is lost.
@@ -51,7 +54,7 @@ State = Literal["stays", "stalled", "joining", "leaves"]
 
 
 class Ask(Struct, frozen=True, tag=True):
-    """Only asks for the answer."""
+    """Asks for the `Launch`, and reports nothing."""
 
 
 class Subscribe(Struct, frozen=True, tag=True):
@@ -113,7 +116,7 @@ class Suspected(Struct, frozen=True, tag=True):
 
     Attributes:
         text: The beginning of the error's text. The script may catch it, and fail in another way.
-        way_out: See `Failure`.
+        way_out: Advice for the user on how to go on without that part.
         step: The step in progress, if the suspect is a guess.
     """
 
@@ -124,7 +127,7 @@ class Suspected(Struct, frozen=True, tag=True):
 
 
 class WentPlain(Struct, frozen=True, tag=True):
-    """A worker trains without the unfinished run, as its launcher has decided."""
+    """A worker trains as the plain command would, without its unfinished run, as ordered."""
 
 
 class TrialBegins(Struct, frozen=True, tag=True):
@@ -298,7 +301,7 @@ class Launching(Struct, frozen=True, tag=True):
 
 
 class OpenedInside(Struct, frozen=True, tag=True):
-    """That launcher's workers have opened a run.
+    """The workers of a launcher inside an attached command have opened a run.
 
     The supervisor keeps its agent alive if the launcher dies.
     """
@@ -376,25 +379,27 @@ Request = (
 
 
 class Conditions(Struct, kw_only=True):
-    """What the parts of a launcher tell its workers. Each field has one writer.
+    """What a launcher tells its workers. Each field has one writer in the launcher.
+
+    In the descriptions below, "it" is the launcher.
 
     Attributes:
         id: Names the launch. It is equal on all nodes and in all automatic restarts.
         round: Names this start of the workers, on all nodes.
         is_supervised: It runs all ranks, and is started again if it dies. Its workers then commit
             their step.
-        is_undecided: It is not known yet whether this Slurm task is a job of its own.
+        is_undecided: Whether this Slurm task is a job of its own is not known yet.
         is_forming: It is meeting the supervisors of the other copies of its command.
-        variables: Those of the round, if the platform has given the command its ranks.
+        variables: The round's variables, if the platform has given the command its ranks.
         refused: A run that another Slurm task has asked for first.
-        has_spares: A slow part could be replaced.
+        has_spares: A slow device or node could be replaced.
         standbys: Whether the hot standbys still run their set-up. "none" if nobody asked for any.
-        moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
+        moves_ranks: It can tell bad hardware from bad data, so the workers skip no step but
             `bad_step` (I22).
         follows_mismatch: The previous workers have ended in collectives that did not match.
         step_downs: The parts of unbroken that the workers leave out.
         failed_s: The Unix time of the failure since which no step has finished, or None.
-        notes: Events that it had no agent to leave with. Rank 0 passes them on.
+        notes: Events that it could not hand to an agent. Rank 0 passes them on.
         stop_signal: The name of the signal that it has got itself.
         stop_cause: Why it has stopped the job by itself, for the journal's `stopped` event.
         replaces_signalled: A signal to some workers alone restarts the workers, and does not end
@@ -509,7 +514,7 @@ def _requested(
 
 
 class LauncherLink:
-    """A worker's part in replacements.
+    """Tells a worker that peers are lost and replaced, under `--survivors stay`.
 
     It sends and receives nothing unless the launcher at `path` lets survivors stay.
 

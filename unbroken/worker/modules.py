@@ -1,5 +1,8 @@
 """Look at the modules that a worker loads, and at what loading does to the global random
 generators.
+
+The fork server uses this to decide which imports it may do in advance, and the launch record to
+repeat the draws of generators that the script has not seeded.
 """
 
 from __future__ import annotations
@@ -47,8 +50,10 @@ def around_each_load(
 
 
 def is_installed(spec: ModuleSpec) -> bool:
-    """Stricter than `core.interpreter.installed`, because a restart must not take an edited module
-    for pip's.
+    """Return True for a module of Python, of unbroken or of an installed package.
+
+    This is stricter than `core.interpreter.installed`, because a restart must not take an edited
+    module for pip's.
     """
     origin = spec.origin if spec.has_location else None
     if origin is None or origin.startswith(_LIBRARY_FOLDERS) or is_in_site_packages(origin):

@@ -127,7 +127,7 @@ class StopRequest:
         return launch
 
     def obeyed(self) -> None:
-        """Ignore further signals.
+        """Ignore further signals. Call once the stop has been carried out.
 
         Everything is committed, and the exit code must stay, even during interpreter shutdown.
         """
@@ -138,7 +138,7 @@ class StopRequest:
 
     def wait_for_saves(self) -> None:
         """Return once the script's saves have ended, or `save_wait_s` after the signal."""
-        if not self.requested:  # only another rank has got it
+        if not self.requested:  # only another rank has got the signal
             self._at_s = self._clock.monotonic()
         while self._must_wait_for_save():
             self._clock.sleep(POLL_S)
@@ -330,7 +330,7 @@ def restart_reason() -> str:
 
 
 def _flush() -> None:
-    # Closed, or none at all: nothing can be said there any more.
+    # The script may have closed stdout, or set it to None.
     with contextlib.suppress(OSError, ValueError, AttributeError):
         sys.stdout.flush()
 

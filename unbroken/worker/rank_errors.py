@@ -114,14 +114,14 @@ def _fatal(errors: Iterable[Exception]) -> Exception | None:
 
 
 def _is_hearsay(error: BaseException) -> bool:
-    # A worker that does not fail need not import it.
+    # The import is here because a worker that does not fail never needs it.
     from unbroken.diagnosis.errors import kind_of_exception
 
     return kind_of_exception(error) in HEARSAY
 
 
 def _tell(error: BaseException, *, is_fatal: bool) -> RankError | None:
-    """Returns None for an error that only follows from another rank's."""
+    """Report an error, and return its summary, or None if it only follows from another rank's."""
     is_hearsay = _is_hearsay(error)
     report = error_report(error, programs_frames(error.__traceback__))
     tell(Failing(_rank(), report, is_fatal=is_fatal, is_hearsay=is_hearsay))

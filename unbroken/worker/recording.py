@@ -1,4 +1,8 @@
-"""Begin the launch record of this process, before its program runs."""
+"""Begin the launch record of this process, before its program runs.
+
+The worker, the fork server and the start-up hook of `--attach` call `begin`. It describes the
+process, and installs the hooks through which `record` and `job_files` follow the program.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +114,10 @@ def begin(
 
 
 def _before_set_up(files: JobFiles) -> None:
-    """Only the node of rank 0 keeps the job's files. All see the same ones."""
+    """Prepare the job's files for a set-up that may be a repeat.
+
+    Only the node of rank 0 backs them up, because all nodes see the same ones.
+    """
     record = files.record
     training = nearest_training() if record.process.is_attached else None
     if training is not None and training.is_in_numbered_folder:
@@ -136,7 +143,10 @@ def begin_in_interpreter(argv: Sequence[str]) -> None:
 
 
 def _run_recorded(event: str, args: tuple[Any, ...]) -> None:
-    """The interpreter reads its main script in C, and `runpy` through our hooks."""
+    """An audit hook that runs the recorded content of an edited main script.
+
+    The interpreter would read that script in C, whereas `runpy` reads it through our hooks.
+    """
     if event == "cpython.run_file":
         runpy.run_path(args[0], run_name="__main__")
         raise SystemExit(0)
@@ -272,7 +282,7 @@ def _num_trained(link: str) -> int:
 
 
 def _rank() -> int:
-    """`os.environb` is not observed, so this does not tie a hot standby to its rank."""
+    """Return this process's rank. Unlike `os.environ`, `os.environb` ties no hot standby to it."""
     text = os.environb.get(b"RANK") or os.environb.get(b"LOCAL_RANK") or b"0"
     return int(text) if text.isdigit() else 0
 
@@ -310,7 +320,7 @@ def recorded_command(argv: list[str]) -> list[str]:
     content = record.call(record.inputs.read_code, os.path.abspath(script))
     if content is None:
         return argv
-    # It would not find its own folder.
+    # Under `-c`, a script cannot find its folder by BASH_SOURCE, and must fit in one argument.
     if b"BASH_SOURCE" in content or len(content) > _MAX_ARGUMENT_BYTES:
         raise Refused(NOT_AVAILABLE.format(path=script))
     text = os.fsdecode(content)
@@ -322,7 +332,7 @@ def recorded_command(argv: list[str]) -> list[str]:
 def _let_mkdir_succeed(folder: Path) -> None:
     """Give a repeated shell script a `mkdir` that accepts the folders which now hold its results.
 
-    An empty one may be a lock.
+    It still fails for an empty folder, which may be a lock.
     """
     real = shlex.quote(shutil.which("mkdir") or "/bin/mkdir")
     with contextlib.suppress(OSError):

@@ -1,8 +1,10 @@
 """Let a replacement run the script's set-up alone, while the other ranks are training.
 
-Process groups connect on first use instead of at creation, `barrier` returns at once, and DDP does
-not broadcast the initial weights, which a peer's are going to replace. `Run` ends all this. Any
-other collective with a survivor waits until it times out.
+Under the async and shadow policies, the surviving ranks do not repeat the set-up, so the process
+that replaces a lost rank has no peers for its collectives. In that process, groups connect on first
+use instead of at creation, `barrier` returns at once, and DDP does not broadcast the initial
+weights, which a peer's are going to replace. `Run` ends all this. Any other collective with a
+survivor waits until it times out.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def begin_setup() -> None:
     _changes.callback(_is_active.clear)
     if parking() is None:
         _is_replacing()
-    # With one, NCCL connects at once.
+    # With a `device_id`, NCCL would connect at once.
     _patch(dist, "init_process_group", _with(dist.init_process_group, device_id=None))
     rendezvous = importlib.import_module("torch.distributed.rendezvous")
     create = rendezvous._create_c10d_store

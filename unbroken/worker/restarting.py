@@ -97,7 +97,7 @@ class _Overdue(BaseException):
 
 @contextlib.contextmanager
 def _interrupted_after(period_s: float) -> Iterator[None]:
-    """The alarm repeats, because `atexit` goes on with the next handler."""
+    """Interrupt the block repeatedly, because `atexit` goes on with the next handler."""
 
     def interrupt(*_: object) -> None:
         raise _Overdue(f"unbroken has waited {period_s:g} s for this process to exit")

@@ -96,7 +96,10 @@ main.__code__ = main.__code__.replace(co_stacksize=1 << 16)
 
 
 def begin_in_interpreter(module: ModuleType) -> None:
-    """Call with `sys` while an interpreter starts that the launcher has not started itself."""
+    """Prepare an interpreter that the launcher has not started itself, as one below a shell.
+
+    `attach/import_hooks.py` calls this with the module `sys`, while that interpreter starts.
+    """
     argv = list(module.argv)
     if argv[0] == "-m":
         argv[0] = module.orig_argv[-len(argv)]

@@ -84,7 +84,10 @@ def support_spawned_ranks() -> None:
 
 @contextlib.contextmanager
 def _hooks_for(process: Any) -> Iterator[None]:
-    """A new interpreter imports the script again, and must get the recorded code too."""
+    """Make a child that is not forked load our hooks.
+
+    A new interpreter imports the script again, and must get the recorded code too.
+    """
     record = launch_record()
     if record is None or (process._start_method or multiprocessing.get_start_method()) == "fork":
         yield

@@ -1,6 +1,8 @@
 """Tell the launcher where a worker is while it is outside its training loop.
 
-Inside the loop, the agent's watchdog takes over.
+The worker reports each `Stage`, such as its set-up or its exit, and a thread sends samples of its
+stack. The launcher can then tell a hung set-up from a slow one. Inside the loop, the agent's
+watchdog takes over.
 """
 
 from __future__ import annotations

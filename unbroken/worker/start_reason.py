@@ -1,4 +1,8 @@
-"""Why this process has started, as seen from the run that it opens."""
+"""Why this process has started, as seen from the run that it opens.
+
+After an automatic restart, the job must be the same as before. A person who starts the command
+again may have changed it on purpose. The code that opens a run tells these apart by `StartReason`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""What this start leaves out, because its launcher has stepped down after an error of ours."""
+"""What this start leaves out, because its launcher has stepped down after an error of ours.
+
+For example, if one of our hooks keeps raising, the launcher restarts the workers without that hook.
+`core/restarts/step_down.py` has the rules, and this module reads their result in a worker.
+"""
 
 from __future__ import annotations
 
@@ -29,5 +33,8 @@ def is_plain(directory: str) -> bool:
 
 
 def allows_shortcuts() -> bool:
-    """Return False once a repeated step has differed, and a shortcut may be why."""
+    """Return False once the launcher has turned off the shortcuts that make a start quicker.
+
+    It does so when a repeated step has differed, and a shortcut may be why.
+    """
     return SHORTCUTS not in step_downs()

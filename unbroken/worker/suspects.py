@@ -8,8 +8,8 @@ There are three kinds of evidence:
    ends a worker.
 3. The script has raised it just after a restore (`training/own_loops/restore_errors.py`).
 
-The launcher then runs the experiment of `core/restarts/step_down.py`, so a wrong suspicion costs
-two restarts, and nothing else.
+The launcher then tries a restart without that part (`core/restarts/step_down.py`), so a wrong
+suspicion costs two restarts, and nothing else.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from unbroken.worker.plain_command import fallback_advice, has_trained_steps
 from unbroken.worker.stepped_down import is_plain
 
 MAX_TEXT_CHARS = 80
-"""So much of an error's text tells the launcher which error a suspect belongs to."""
+"""The launcher matches a suspect to its error by this many characters of the error's text."""
 
 _EPOCH_AGAIN = (
     "To read that data from the start of its epoch, which repeats samples, set {allowing}"
@@ -214,7 +214,7 @@ def suspect_by_traceback(
 
 
 def _origin(error: BaseException) -> tuple[bool, Declaration | None]:
-    """Return whether an error was raised in our own work, and in that of which row."""
+    """Return whether our own code has raised an error, and in which row of `patching/table.py`."""
     if isinstance(error, (*_PASSED_ON, UnbrokenError)) or not may_be_ours(error):
         return False, None
     if is_callers_mistake(error):

@@ -2,10 +2,12 @@
 
 Ranks of a node that hold the same tensors each copy a share. Every rank fingerprints all its
 tensors, so diverged replicas are detected. Where no rank has a replica, each copies all that it
-holds, and the checksums of the copies serve as fingerprints. That saves thousands of kernels.
+holds, and the checksums of the copies serve as fingerprints. That saves thousands of kernels. The
+package `snapshot` defines these terms.
 
-A slot is hashed with XXH3 during the copy, while its bytes are in the cache. A committed snapshot
-whose checksums match has the committed root, so its restore needs no BLAKE3.
+A slot is hashed with XXH3 during the copy, while its bytes are in the cache. If the checksums of a
+committed snapshot still match, it has the state root that was committed. Its restore therefore need
+not compute that root with BLAKE3 again.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class Replicas(NamedTuple):
 
     Attributes:
         are_whole_unique: No two ranks of the job hold the same whole tensors.
-        are_shards_unique: No two hold the same shards.
+        are_shards_unique: No two ranks of the job hold the same shards.
     """
 
     whole: tuple[int, ...]
@@ -78,7 +80,7 @@ class Replicas(NamedTuple):
         return self.shards if piece.offsets else self.whole
 
     def unique(self, items: Sequence[Item]) -> set[Piece]:
-        """Return the trained weights and optimizer state that each of their holders stores."""
+        """Return the trained weights and optimizer state that have no replica in the job."""
         if not self.are_shards_unique:
             return set()
         return {
@@ -165,15 +167,16 @@ def plan_slot(
 
 
 class SlotLayout:
-    """Where a rank's pieces go.
+    """The plan of one rank's snapshots: which pieces it stages, and where they go in a slot.
 
-    It lasts until a piece appears, goes, or changes its shape, dtype, size or role.
+    The `Snapshotter` reuses it until a piece appears, goes, or changes its shape, dtype, size or
+    role.
 
     Attributes:
         frozen: The positions among the items of the frozen tensors that this rank stages.
-        replicated: Those of the frozen weights whose staging is divided among several ranks.
+        replicated: The positions of the frozen weights whose staging several ranks divide.
         others: The pieces that other ranks stage.
-        unique: See `Replicas.unique`.
+        unique: The trained pieces that have no replica. Their checksums serve as fingerprints.
     """
 
     def __init__(
@@ -227,7 +230,7 @@ def _structure_of(items: Sequence[Item]) -> _Structure:
 
 
 class Capture:
-    """Copies and hashes items.
+    """One pass over a rank's live state, which hashes each piece and copies some into a slot.
 
     Host memory is read in the constructor. Work on accelerators is completed by `finish`.
 
@@ -235,7 +238,8 @@ class Capture:
         items: What to read.
         targets: Where to copy each piece. Those without a target are only fingerprinted.
         unique: The pieces whose checksums serve as their fingerprints; see `Replicas.unique`.
-        is_audited: Fingerprint those on their device as well, for `wait`.
+        is_audited: Fingerprint the `unique` pieces on their device too, so that the result of
+            `wait` can be compared with `fingerprints` of the live tensors.
         is_beside_training: The caller is on the side stream, so `finish` makes all copies.
         overlap: Leave the parameters and optimizer state on accelerators to `finish`, which may run
             in another thread.
@@ -342,7 +346,7 @@ class Capture:
         return self._checksums, found | {piece: self._checksums[piece] for piece in unique}
 
     def finish(self) -> dict[Piece, Hashes]:
-        """Like `listed`, by piece."""
+        """Wait for the accelerators, and return each piece's checksum and fingerprint."""
         checksums, found = self.listed()
         return {piece: Hashes(checksums[piece], found[piece]) for piece in found}
 
@@ -356,7 +360,7 @@ def fingerprints(items: Sequence[Item]) -> dict[Piece, bytes]:
 
 
 def checksums(items: Sequence[Item]) -> dict[Piece, bytes]:
-    """Return the checksums of live items. Those on accelerators pass through the ring."""
+    """Return the checksums of live items. Those on accelerators are copied to the host for that."""
     devices: dict[torch.device, DeviceCopy] = {}
     on_host = []
     for item in items:

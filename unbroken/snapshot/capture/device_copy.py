@@ -42,7 +42,7 @@ class ChangedDuringCopy(SaveFailed):
 
 
 class DeviceCopy:
-    """One snapshot's work on one device.
+    """Fingerprints and copies the tensors that one `Capture` has on one accelerator.
 
     Call `fingerprint` and `copy`, then `submit`, then `finish` from any thread.
     """
@@ -87,11 +87,11 @@ class DeviceCopy:
             self._stream_for = side_stream
 
     def submit(self, *, is_beside_training: bool) -> None:
-        """Queue the fingerprints on the current stream. Beside the training, that is all.
+        """Queue the fingerprints on the current stream. With `is_beside_training`, do no more.
 
-        At a boundary, the copies that cannot wait come after them: with one hardware queue, a
-        kernel that waits for a copy would hold up those of training. The host waits only if they
-        exceed one staging buffer.
+        At a boundary, the copies that are not left for `later` are queued after the fingerprints:
+        with one hardware queue, a kernel that waits for a copy would hold up those of training. The
+        host waits only if they exceed one staging buffer.
         """
         self._sums = list(row_sums.row_sums(self._fingerprinted.values()))
         self._ring = Ring(self._now)
@@ -176,13 +176,13 @@ def differs_in_spots(copies: Mapping[Piece, tuple[torch.Tensor, memoryview]]) ->
 
 
 class BackgroundCopy:
-    """Finishes a capture in a thread.
+    """Finishes a `Capture` in a thread, while training runs its next forward and backward pass.
 
     Every `optimizer.step()` of the process waits until `copied` is set.
 
     Attributes:
         device_s: The time of its kernels, for which training loses the device.
-        delay_s: The optimizer's wait.
+        delay_s: How long the optimizer has waited for the copy.
         cpu_s: The CPU time of its thread.
     """
 
@@ -219,7 +219,7 @@ class BackgroundCopy:
 def _pending_copies() -> list[BackgroundCopy]:
     """Return the copies that the next optimizer step waits for.
 
-    The hook stays, so that a compiled step is not compiled again.
+    The optimizer hook is never removed, so that a compiled step is not compiled again.
     """
     pending: list[BackgroundCopy] = []
 

@@ -1,5 +1,7 @@
 """Stage frozen tensors once, in a slot that later snapshots refer to.
 
+In LoRA fine-tuning, for example, the base model is copied once, and not at every snapshot.
+
 `requires_grad=False` does not make a tensor constant, and writes through `.data` leave no trace. So
 the rank that stages a tensor fingerprints it at every snapshot, and one that has changed goes into
 the snapshot itself. Its replicas compare theirs less often (`frozen_checks.py`).
@@ -23,9 +25,9 @@ MAX_STALE = 1 / 32
 
 
 class FrozenSlot:
-    """One rank's write-once slot.
+    """The slot with one rank's frozen tensors. It is written once, and replaced when it is stale.
 
-    `request(size_bytes, num)` gets a new one from the agent or, with `num` 0, the existing one.
+    `request(size_bytes, num)` gets a new slot from the agent or, with `num` 0, the existing one.
     """
 
     def __init__(self, rank: int, request: Callable[[int, int], list[Slot]]) -> None:

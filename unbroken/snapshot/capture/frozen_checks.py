@@ -2,10 +2,12 @@
 
 Each rank of a node stages a share of them, and reads that share at every snapshot. A write on all
 replicas is therefore seen at once, by the owner. The other ranks read a weight only to show that
-their copy has not diverged. They do so in slices, and otherwise repeat its last fingerprint.
+their copy has not diverged. They read `SLICE_BYTES` of such weights at each snapshot, in turn, and
+list the last fingerprints of the rest.
 
 Such a repeated fingerprint is wrong once the weight has changed. So the rank that sees a change
-leaves out its snapshot. `Flags.memory_missing` tells the others, and the next one reads everything.
+leaves out its snapshot. `Flags.memory_missing` tells the others, and the next snapshot reads
+everything.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from unbroken.snapshot.capture.copying import SlotLayout
 from unbroken.state.flatten import Item
 
 SLICE_BYTES = 512 << 20
-"""So much of the other ranks' shares is read at each snapshot. A smaller model is read whole."""
+"""A snapshot reads this much of the other ranks' shares. A smaller model is read whole."""
 
 
 class FrozenChanged(UnbrokenError):
@@ -30,7 +32,8 @@ class FrozenChecks:
     """What one rank remembers of the frozen weights.
 
     A snapshot calls `due`, reads those weights, and calls `judge`. The next boundary calls
-    `conclude` on all ranks, so they begin and cease to remember at the same snapshots.
+    `conclude` on all ranks, so that they all start and stop trusting their remembered fingerprints
+    at the same snapshot.
     """
 
     def __init__(self) -> None:
@@ -74,9 +77,10 @@ class FrozenChecks:
         if self._is_trusted:
             for piece, fingerprint in read.items():
                 if self._agreed.get(piece, fingerprint) != fingerprint:
-                    self._marks = {}  # or a snapshot before the next boundary could skip it
+                    # Otherwise a snapshot before the next boundary could skip this weight.
+                    self._marks = {}
                     raise FrozenChanged(f"the frozen weight {piece.pointer} has changed")
-        elif not early:  # the flags do not tell whether all ranks have taken an early one
+        elif not early:  # the flags do not tell whether all ranks took an early snapshot
             self._whole_reading = read
         known = self._agreed | read
         return {piece: known[piece] for piece in weights if piece in layout.others}

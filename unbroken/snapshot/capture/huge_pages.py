@@ -1,9 +1,9 @@
-"""Move a memory file into huge pages.
+"""Move a slot's memory into huge pages, so that trailing snapshots fill it faster.
 
 The kernel works on each page of a `pwrite` separately, so a copy then takes 40 % less time.
 
-Most systems give shared memory no huge pages unless a process asks for them in this way, which
-needs Linux 6.1. The content stays the same, and other threads and processes may use the file
+Most systems give shared memory no huge pages unless a process asks for them with MADV_COLLAPSE,
+which needs Linux 6.1. The content stays the same, and other threads and processes may use the file
 meanwhile.
 """
 
@@ -42,7 +42,7 @@ _libc.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 
 
 def collapse(fd: int, size_bytes: int) -> None:
-    """Move as much of an allocated file as the kernel allows."""
+    """Move as much of an allocated file into huge pages as the kernel allows."""
     # The kernel wants an aligned mapping, which is placed inside a larger reservation.
     reserved = _libc.mmap(
         None, size_bytes + PAGE_BYTES, 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0
@@ -65,7 +65,7 @@ def collapse(fd: int, size_bytes: int) -> None:
             return
         for page in range(size_bytes // PAGE_BYTES):
             has_failed = _libc.madvise(start + page * PAGE_BYTES, PAGE_BYTES, _MADV_COLLAPSE) != 0
-            # It is not supported, or there are no more huge pages.
+            # The kernel lacks MADV_COLLAPSE, or has no more huge pages.
             if has_failed and ctypes.get_errno() != errno.EAGAIN:
                 return
     finally:

@@ -16,11 +16,11 @@ from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.slots import Slot
 
 QUICK_BYTES = 64 << 20
-"""A snapshot maps so much by itself without a noticeable delay."""
+"""A slot of up to this size is mapped by the snapshot itself, without a noticeable delay."""
 
 
 class SlotPages:
-    """The pages of one slot.
+    """Tracks how much of one slot is allocated and mapped, for the rank's `SlotPool`.
 
     Attributes:
         is_in_preparation: A thread has yet to map them, so a snapshot would wait for that.
@@ -47,7 +47,7 @@ class SlotPages:
     def enlarge(self) -> None:
         """Move a prepared slot into huge pages, once and in the background.
 
-        They last as long as the slot.
+        The huge pages last as long as the slot.
         """
         slot = self._slot
         if self._has_tried_to_enlarge or slot.is_on_disk:
@@ -60,7 +60,7 @@ class SlotPages:
     def prepare_in_background(all_pages: Collection[SlotPages]) -> None:
         """Allocate the slots' pages in a thread, and map those of large slots.
 
-        It has its own descriptors and views, so the slots may be closed meanwhile.
+        The thread has its own descriptors and views, so the slots may be closed meanwhile.
         """
 
         def prepare() -> None:

@@ -1,9 +1,10 @@
 """Read tensors from an accelerator whose other streams are blocked, with a stream and memory that
 were set aside in advance.
 
-Beside a hung collective, an allocation may wait for it: a full device first frees its cache, which
-synchronises. A new stream comes from a small pool, and may be one that waits for the collective. A
-kernel's first launch loads it, which may synchronise too.
+A rescue needs this: a peer has died, and this rank must save its state while its collective hangs.
+An allocation may wait for that collective: a full device first frees its cache, which synchronises.
+A new stream comes from a small pool, and may be one that waits for the collective. A kernel's first
+launch loads it, which may synchronise too.
 
 A rescue hashes on the device, because every rank hashes all its state, and on the host that would
 outlast the time to answer.
@@ -44,7 +45,7 @@ _in_use: ContextVar[Reserve | None] = ContextVar("reserve", default=None)
 
 
 class Reserve:
-    """A stream and scratch memory on one device. Make it while the device works."""
+    """A stream and scratch memory on one device. Create it before any collective hangs."""
 
     def __init__(self, device: torch.device) -> None:
         self._lock = threading.Lock()
@@ -91,7 +92,7 @@ class Reserve:
 
         Returns the fingerprint that `DeviceCopy` gives it.
         """
-        # Putting it in order on the device would take memory.
+        # Making the tensor contiguous on the device would allocate memory.
         source = flat_bytes(tensor if is_dense(tensor) else _on_host(tensor))
         sums = []
         for start in range(0, len(source), BLOCK_BYTES):
@@ -104,7 +105,7 @@ class Reserve:
         return checksum(b"".join(sums))
 
     def joined(self, vectors: Sequence[torch.Tensor]) -> bytes:
-        """See `joined_bytes`."""
+        """Return the concatenated bytes of short vectors, without allocating on the device."""
         out = self._block.view(vectors[0].dtype)
         num = len(out) // max(1, *map(len, vectors))
         batches = (vectors[start : start + num] for start in range(0, len(vectors), num))

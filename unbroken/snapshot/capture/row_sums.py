@@ -1,8 +1,9 @@
 """Read the logical bytes of a tensor on an accelerator, and fingerprint them there.
 
-A fingerprint needs no transfer of the tensor. Each row of 64 KiB is multiplied by fixed random keys
-and summed modulo 2**64, which gives the same result in any order. A changed row keeps its sum with
-a probability of at most 2**-32, and never if only one word has changed.
+The *logical bytes* are those that `tensor.contiguous()` would have. A fingerprint needs no transfer
+of the tensor. Each row of 64 KiB is multiplied by fixed random keys and summed modulo 2**64, which
+gives the same result in any order. A changed row keeps its sum with a probability of at most
+2**-32, and never if only one word has changed.
 """
 
 from __future__ import annotations
@@ -90,10 +91,10 @@ def _sums_of(rows: torch.Tensor) -> torch.Tensor:
 
 
 def has_sums(copy: memoryview, sums: NDArray[np.int64]) -> bool:
-    """Check one row of each block of a copy, counted from its end.
+    """Return True if a host copy matches the device's `sums` in one row of each block.
 
-    A copy does not run at the same time as its fingerprint. This finds weights that the script has
-    swapped in between, and swapped back since.
+    Rows are counted from the end. A copy does not run at the same time as its fingerprint, so this
+    check finds weights that the script has swapped in between, and swapped back since.
     """
     words = np.frombuffer(copy if len(copy) >= ROW_BYTES else bytes(copy) + bytes(3), np.uint8)
     width = min(len(words) // 4, ROW_WORDS)

@@ -1,4 +1,7 @@
-"""Read a few elements of many tensors.
+"""Read a few elements of many tensors, to notice a write without hashing them.
+
+For example, a step record keeps samples of the large tensors. If they differ at a rescue, the
+tensors no longer have the values of that boundary.
 
 A view of each tensor costs microseconds at every step, and views that are kept would hold on to
 memory that the script moves elsewhere. While the tensors stay where they are, one kernel therefore
@@ -18,7 +21,7 @@ from unbroken.snapshot.capture.reserve import is_reserve_in_use, joined_bytes
 from unbroken.state.tensors import host_bytes
 
 NUM_SAMPLES = 32
-"""Elements of each tensor."""
+"""How many elements of each tensor are read."""
 
 _FLAT_ADDRESS_SPACES = ("cpu", "cuda")
 _INTEGER_OF_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -103,7 +106,7 @@ class _Group:
         ):
             return None
         windows = list(zip(addresses, self._sizes, self._strides, strict=True))
-        # A subclass without memory of its own.
+        # A tensor subclass without memory of its own has the address 0.
         if any(size and not address for address, (size,), _ in windows):
             return None
         elements = np.concatenate(
@@ -114,7 +117,7 @@ class _Group:
         )
         if (elements % first.itemsize).any():
             return None
-        # It needs a private function of torch.
+        # `_Gather` needs a private function of torch, which may be missing.
         with contextlib.suppress(AttributeError, RuntimeError, TypeError):
             gather = _Gather(
                 addresses,

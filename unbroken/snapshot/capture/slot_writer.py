@@ -31,7 +31,9 @@ class Target(NamedTuple):
 
 
 class SlotWriter:
-    """Marks a slot WRITING at once, and READY when it has the hashes of all pieces (I4).
+    """Writes one snapshot into one slot. Call `copy_small` or `capture`, and then `finish`.
+
+    It marks the slot WRITING at once, and READY when it has the hashes of all pieces (I4).
 
     A writer that is dropped before then leaves a slot that nobody reads. Any thread may use it.
 
@@ -49,7 +51,7 @@ class SlotWriter:
         self._small_checksums: list[bytes] = []
 
     def memory(self, piece: Piece) -> memoryview | None:
-        """Return None for a piece that the slot does not store."""
+        """Return the memory where a piece goes, or None if the slot does not store it."""
         span = self._contents.spans.get(piece)
         return None if span is None else self._data[span]
 
@@ -100,7 +102,7 @@ class SlotWriter:
             is_small[number] = values[number].is_cpu
         on_host = list(filter(is_small.__getitem__, tensors))
         copies = copied_values(list(map(values.__getitem__, on_host)))
-        deque(map(values.__setitem__, on_host, copies), 0)
+        deque(map(values.__setitem__, on_host, copies), 0)  # `deque(..., 0)` only runs the map
 
         values = list(compress(values, is_small))
         deque(map(self._data.__setitem__, compress(contents.all_spans, is_small), values), 0)

@@ -36,16 +36,16 @@ priorities. Each `.item()` of the training would otherwise wait for the whole sn
 """
 
 CACHED_BYTES = 256 << 10
-"""So much stays in a core's cache between its copy and its hash."""
+"""A block of this size stays in a core's cache between its copy and its hash."""
 
 
 class Transfer(NamedTuple):
     """The bytes of one piece, on their way from a device.
 
     Attributes:
-        read: Returns those from a start to an end, as a vector on the device.
-        step_bytes: How many to read at once. They must fit a buffer.
-        target: None if they are only hashed.
+        read: Returns the bytes from a start to an end, as a vector on the device.
+        step_bytes: How many bytes to read at once. They must fit a buffer.
+        target: Where the bytes go, or None if they are only hashed.
     """
 
     size_bytes: int
@@ -82,7 +82,7 @@ def copy_and_hash(source: memoryview, target: memoryview | None, hasher: xxh3_12
 
 
 class Ring:
-    """Makes some transfers from one device.
+    """Copies pieces from one device through pinned buffers, and computes their checksums.
 
     A checksum is computed in order, so each piece stays with one thread. The largest go first.
     """
@@ -163,7 +163,7 @@ class _Buffer:
         return False
 
     def empty(self) -> None:
-        """Call once the host has waited for the copies."""
+        """Copy and hash the buffer's content. Call once the host has waited for the device."""
         if not self._content:
             return
         rest = self._memory.numpy().data

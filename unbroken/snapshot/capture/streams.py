@@ -66,7 +66,7 @@ def beside_training(device: torch.device | None) -> contextlib.AbstractContextMa
 
 def enter_side_thread(device: torch.device) -> None:
     """Prepare a new thread for work on `device` while the script uses it too."""
-    # Or leaving a stream would create a context on device 0.
+    # Otherwise leaving a stream would create a context on device 0.
     torch.accelerator.set_device_index(device.index)
     if device.type == "cuda" and torch.version.hip is None:
         # While a script captures a CUDA graph, calls such as cudaHostAlloc in any other thread

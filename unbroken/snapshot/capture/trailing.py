@@ -41,16 +41,16 @@ the boundary and queue its next work.
 """
 
 Work = Generator[bool, None, None]
-"""Pauses between short stretches of work.
+"""A snapshot's work as a generator. It yields often, so that another thread can take it over.
 
 It yields True once it no longer needs the live tensors.
 """
 
 
 class Reading:
-    """One pass over live items.
+    """A trailing snapshot's pass over the live items, in short stretches of `Work`.
 
-    Those that the slot stores are copied there, and all are fingerprinted.
+    The items that the slot stores are copied there, and all are fingerprinted.
 
     It keeps no Python container per host piece. Thousands of them in every step would cause a full
     garbage collection every few steps, which stops the training thread for tenths of a second.
@@ -58,8 +58,8 @@ class Reading:
     See `Capture` for `unique` and `is_audited`.
 
     Attributes:
-        fingerprints: Complete after `read`.
-        unchecked: Likewise; see `Capture.unchecked`.
+        fingerprints: The fingerprint of each item. Complete after `read`.
+        unchecked: The large tensors that were copied from a device without a fingerprint.
         python_s: The CPU time of the work that is done per piece, most of which holds the GIL.
     """
 
@@ -178,10 +178,10 @@ def _copy(
 
 
 class TrailingThread:
-    """Runs work in a thread.
+    """Runs a trailing snapshot's `Work` in a background thread.
 
-    A thread that cannot wait for it does the rest itself, because the background thread may get no
-    CPU.
+    A caller of `catch_up` does the rest of the work itself, because the background thread may get
+    no CPU.
 
     Args:
         work: What to do.

@@ -1,8 +1,11 @@
 """Patch a library when the job imports it.
 
-This file imports only what Python has loaded at its start. The bootstrap also runs it outside the
-package, in interpreters that may not have unbroken. A patch changes nothing by itself: it looks for
-the attachment each time that it is called.
+When the script imports `transformers.trainer`, for example, the function that `PATCHES` names gets
+that module, and wraps its trainer.
+
+This file imports only what Python has loaded at its start. `bootstrap/sitecustomize.py` also runs
+it outside the package, in interpreters that may not have unbroken. A patch changes nothing by
+itself: it looks for the attachment each time that it is called.
 """
 
 from __future__ import annotations
@@ -120,7 +123,7 @@ def is_multiprocessing_interpreter() -> bool:
 
 
 def begin_launch_record() -> None:
-    """Call while an interpreter starts.
+    """Begin the launch record if this interpreter may come to train. Call while it starts.
 
     A script or a module may turn out to train, and so may a child of `multiprocessing`.
     """
@@ -184,7 +187,7 @@ def _apply(target: str, name: str, module: ModuleType, *, is_needed: bool) -> No
     try:
         patches = module_of(target)
     except (Exception, SystemExit) as error:  # noqa: BLE001
-        # A broken plug-in, or a Python that is too old.
+        # The plug-in is broken, or this Python is too old.
         if is_needed:
             package = where.partition(".")[0] or "unbroken"
             print(

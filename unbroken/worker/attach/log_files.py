@@ -1,9 +1,10 @@
 """Keep each step once in the logs that cannot be cut like text: Lightning's CSV files and
 TensorBoard's events.
 
-A restart keeps what the earlier starts have logged, and leaves out the values that are there
-already. A log is identified without the time in its path, because a restart may reach its folder
-through a link with a later one.
+A job that fails at step 120 and resumes from step 100 would log 20 steps twice. A restart therefore
+keeps what the earlier starts have logged, and leaves out the values that are there already. A log
+is identified without the time in its path, because a restart may reach its folder through a link
+whose name has a later time.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _LOGGED = "_unbroken_logged"
 """The attribute of a writer that has its `LoggedValues`."""
 
 _IS_STALE = "_unbroken_is_stale"
-"""A hot standby has read the writer's file, and the job has gone on logging since."""
+"""The attribute that marks a writer as out of date, because a hot standby has read its file."""
 
 
 @contextlib.contextmanager
@@ -223,7 +224,10 @@ def _remember_rank(writer: Any) -> None:
 
 
 def _is_from_another_rank(path: Path) -> bool:
-    """Return False also if the rank is unknown, as for a file from an older release."""
+    """Return True if another rank is known to have written this event file.
+
+    The rank is unknown for a file from an older release.
+    """
     owner = only_choice("event file", path.name)
     return owner is not None and owner.earlier not in (None, own_rank())
 
@@ -246,7 +250,7 @@ def _earlier_events(folder: str, event_class: Any) -> LoggedValues:
     files = [
         [event_class.FromString(data) for data, _ in tf_records(str(path), None)] for path in ours
     ]
-    # A name has only the second, and then a writer's number, in which 10 sorts before 9.
+    # File names do not sort by age: they have whole seconds, and then a number such as 10 or 9.
     files = sorted(filter(None, files), key=lambda events: events[0].wall_time)
     for event in itertools.chain.from_iterable(files):
         if event.step == 0 and event.summary.value:

@@ -1,4 +1,8 @@
-"""Tell the values that a restart logs once more from new ones."""
+"""Tell the values that a restart logs once more from new ones.
+
+`log_files.py` keeps one `LoggedValues` for each CSV or TensorBoard log. It passes the log's values
+to `add`, calls `resume_at`, and then asks `is_repeat` before it writes a value.
+"""
 
 from __future__ import annotations
 

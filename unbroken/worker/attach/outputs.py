@@ -1,4 +1,7 @@
-"""Let the saves of a stack have the storage to themselves."""
+"""Pause our checkpoint writes while a trainer saves by itself, as in `save_pretrained`.
+
+The two would otherwise share the storage's bandwidth.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ def give_way_to(kind: type | ModuleType, *names: str) -> None:
     def pausing(save: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(save)
         def save_first(*args: Any, **kwargs: Any) -> Any:
-            # A process that has opened no run need not import it.
+            # A process that has opened no run need not import the gate.
             gate = sys.modules.get("unbroken.agent.write_gate")
             with contextlib.nullcontext() if gate is None else gate.own_save():
                 return save(*args, **kwargs)

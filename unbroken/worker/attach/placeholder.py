@@ -1,8 +1,10 @@
 """Restart a Python program of an attached command while its parent keeps waiting.
 
-Before the program runs, its interpreter forks. The child runs the program. The parent stays behind
-as its *placeholder*, with the pid that the shell or the driver script knows. It passes on signals,
-and when the child ends it asks the launcher whether to fork again or to end in the same way.
+If a shell script runs `prepare.py` and then `train.py`, a failure of `train.py` should restart only
+that program. Before a program runs, its interpreter therefore forks. The child runs the program.
+The parent stays behind as its *placeholder*, with the pid that the shell or the driver script
+knows. It passes on signals, and when the child ends it asks the launcher whether to fork again or
+to end in the same way.
 """
 
 from __future__ import annotations
@@ -106,7 +108,8 @@ def is_training_program() -> bool:
 def announce_training() -> None:
     """Make the placeholder drop its command line, so that `pkill -f train.py` spares it.
 
-    That of a tool keeps it: a script that kills its server by name means both processes.
+    The placeholder of a program that does not train keeps its command line: a script that kills its
+    server by name means both processes.
     """
     if placeholder := own_placeholder():
         with contextlib.suppress(OSError):
@@ -125,7 +128,7 @@ def _become_program(placeholder: int, *, is_first: bool) -> None:
 
 
 def _report_error(pid: int, report: Callable[[BaseException], None]) -> None:
-    """The shell may have redirected the traceback, so the launcher needs a report."""
+    """Report an uncaught error at exit, because the shell may have redirected the traceback."""
     error = getattr(sys, "last_value", None)
     if error is not None and os.getpid() == pid:
         report(error)
@@ -195,7 +198,7 @@ class _UsedUpInput(io.FileIO):
 
 def _exit_like(code: int) -> NoReturn:
     if code < 0:
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the program's own core must stay
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # do not replace the program's core dump
         with contextlib.suppress(OSError):
             signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)

@@ -1,4 +1,4 @@
-"""Find the packages that add a stack to `--attach`."""
+"""Find the installed plug-ins, which add support for another trainer to `--attach`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import os
 from unbroken.worker.attach.import_hooks import PLUGINS
 
 GROUP = "unbroken.attach"
-"""An entry point's name is a module of the stack.
+"""The group of the plug-ins' entry points.
 
-Its function gets that module after its import.
+An entry point's name is a module to patch. Its function gets that module after the import.
 """
 
 

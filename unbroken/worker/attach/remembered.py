@@ -1,5 +1,8 @@
 """Remember, across the restarts of a run, what the script's start-up code chooses anew each time:
 log folders and the ids of trackers.
+
+For example, `wandb.init` makes up a new run id at each call. Our hook asks for a `choice`. At the
+first start it calls `keep` with the id, and at a restart it finds that id in `earlier`.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from unbroken.store.tiers.choose import local_folder
 from unbroken.worker.attach.trainings import Training, is_resumed, nearest_training
 
 FOLDER = ".trackers"
-"""In the run folder of the command's first training.
+"""Holds the choices. It is in the run folder of the command's first training.
 
 Deleting the run therefore also starts new logs.
 """
@@ -28,7 +31,7 @@ _times_asked: Counter[tuple[int, str]] = Counter()
 class Choice:
     """One choice of the script.
 
-    The n-th with a given name in a training is the same choice at each start.
+    The n-th choice with a given name in a training is the same choice at each start.
 
     Args:
         number: The n of "the n-th", from 1.

@@ -1,4 +1,7 @@
-"""Report to the `unbroken run` that supervises the command."""
+"""Register a trainer, or a launcher inside the command, with the outer `unbroken run`.
+
+That process (the *supervisor*) may not be its parent, because a shell script can lie between them.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +34,10 @@ def join(attachment: Attachment, joined: Joined) -> int:
 
 @functools.cache
 def _die_with(supervisor: int, pid: int) -> None:
-    """The kernel's parent-death signal cannot do this, because a shell or another wrapper may be
-    the parent.
+    """Start a thread that kills `pid` when the supervisor ends.
+
+    The kernel's parent-death signal cannot do this, because a shell or another wrapper may be the
+    parent.
     """
 
     def watch() -> None:

@@ -1,7 +1,9 @@
-"""Tell apart the trainings that a pool or a search hands to the script.
+"""Tell apart the trainings that a process pool or a hyperparameter search hands to the script.
 
 A pool of `multiprocessing` hands out its tasks in any order, and a search with a database gives a
-restart new trials. So such a task is known by the arguments of the script's functions on its stack.
+restart new trials. The order therefore cannot tell which run folder a task had before. Instead, a
+task is known by the arguments of the script's functions on its stack: with `pool.map(train,
+seeds)`, by its seed.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ _RANDOM_NAME = re.compile(r"/tmp[\w]{8}\b|[0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f
 
 
 class Task(NamedTuple):
-    """`digest` is the same at each launch. A pool cannot go on if a worker dies in its task."""
+    """One such training. Its `digest` is the same at each launch.
+
+    `is_in_pool` matters because a pool cannot go on if a worker dies in its task.
+    """
 
     digest: str
     is_in_pool: bool
@@ -42,7 +47,7 @@ class Task(NamedTuple):
 
 
 def current_task() -> Task | None:
-    """Return None unless this is a search's trial, or a child that trains by itself."""
+    """Describe a search's trial, or a child that trains by itself. Otherwise return None."""
     # A fork has its parent's frames too.
     stack = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     frames = list(takewhile(lambda frame: frame.f_code.co_name != "_bootstrap", stack))
@@ -122,6 +127,6 @@ def _words(value: Any, depth: int) -> Iterator[str]:
 
 
 def _is_settings(value: Any) -> bool:
-    """A library's object, such as a queue, belongs to the process."""
+    """Return True if an object may hold settings. A library's object, such as a queue, does not."""
     package = type(value).__module__.partition(".")[0]
     return package not in LIBRARIES or package in ("argparse", "types")

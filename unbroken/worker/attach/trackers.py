@@ -1,4 +1,8 @@
-"""Make the script's W&B and MLflow runs continue after a restart, however it opens them."""
+"""Make the script's W&B and MLflow runs continue after a restart, however it opens them.
+
+A restart runs `wandb.init` again, which would open a second run. These patches reopen the first
+start's run instead, and leave out the steps that it has already.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +52,9 @@ def patch_wandb(module: ModuleType) -> None:
 
 
 def _leave_out_logged_rows(run: Any) -> None:
-    """The summary of a resumed run has the last values that reached the server.
+    """Make a resumed W&B run drop the rows that it has already.
 
-    Offline it is empty.
+    Its summary has the last values that reached the server. Offline, the summary is empty.
     """
     summary = dict(run.summary)
     log = run._log
@@ -81,8 +85,9 @@ def _step_of(row: Mapping[str, Any]) -> int | None:
 
 
 def _allow_changes(config: Any) -> None:
-    """A resumed run has its old configuration, and would refuse a value such as the start time that
-    the script sets again.
+    """Let the script overwrite the values in a resumed W&B run's configuration.
+
+    W&B would otherwise refuse a value such as the start time, which the script sets again.
     """
     sanitize = config._sanitize
     Patch(
@@ -112,7 +117,10 @@ class _ContinuedRun:
         self._steps: dict[str, set[int]] = {}
 
     def has_metric(self, key: str, step: int | None) -> bool:
-        """A metric without a step has step 0 each time, so those are never left out."""
+        """Return True if an earlier start has logged this metric at this step.
+
+        A metric without a step has step 0 each time, so those are never left out.
+        """
         if key not in self._metrics or not step:
             return False
         if key not in self._steps:
@@ -167,8 +175,9 @@ def _reopen(client: Any, run_id: str) -> Any:
 def _without_repeats(
     log: Callable[..., Any], is_left: Callable[[_ContinuedRun, dict[str, Any]], bool]
 ) -> Callable[..., Any]:
-    """`is_left` removes from the arguments what is logged already, and returns False if nothing is
-    left.
+    """Wrap a logging method of MLflow, so that it skips what the run has already.
+
+    `is_left` removes that from the arguments, and returns False if nothing is left to log.
     """
     signature = inspect.signature(log)
 

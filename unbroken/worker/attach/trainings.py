@@ -1,6 +1,8 @@
 """Give each training of a command a run folder of its own.
 
-The outermost launcher numbers the trainings: see `same_training/numbering.py`.
+A script may pretrain and then fine-tune, for example. The patch of a trainer runs each of them
+inside `training`, which yields the folder. The outermost launcher numbers the trainings: see
+`same_training/numbering.py`.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ class Training(NamedTuple):
     number: int
     directory: str
     is_task: bool = False
-    """Its program may run others at the same time: see `tasks.py`."""
+    """A pool or a search has started it, so its program may run others at the same time."""
     is_guess: bool = False
-    """The launcher has guessed its run, whose program had other arguments."""
+    """No run had this program's arguments, so the launcher has guessed which one it continues."""
 
     @property
     def is_in_numbered_folder(self) -> bool:
@@ -109,7 +111,10 @@ def is_resumed(directory: str) -> bool:
 
 
 def _is_reopened(directory: str) -> bool:
-    """A framework may restart its workers without the launcher."""
+    """Return True if this start continues a run that was opened before.
+
+    That can happen in attempt 0 too, because a framework may restart its workers by itself.
+    """
     if attempt():
         return is_resumed(directory)
     launch = tell(Ask())
@@ -130,7 +135,10 @@ def has_run(directory: str) -> bool:
 
 
 def has_one_node() -> bool:
-    """`os.environb` is not observed, so this ties a hot standby to nothing."""
+    """Return True if the job runs on a single node.
+
+    It reads `os.environb`, because a lookup in `os.environ` would tie a hot standby to the value.
+    """
     variables = os.environb
     is_alone = variables.get(b"GROUP_WORLD_SIZE", b"1") == b"1"
     return is_alone and ROUND_VARIABLE.encode() not in variables
@@ -241,7 +249,10 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
 
 
 def _require_one_process(attachment: Attachment) -> None:
-    """Otherwise each node would train on its own, or most devices would stay idle."""
+    """Refuse flags for several processes if the command has no launcher to apply them.
+
+    Otherwise each node would train on its own, or most devices would stay idle.
+    """
     for name in ("nnodes", "nproc_per_node"):
         flag = attachment.flags.get(name, "=1")
         if not flag.endswith("=1"):

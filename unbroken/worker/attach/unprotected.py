@@ -1,4 +1,8 @@
-"""Note that an attached job trains as its plain command would, because it cannot have a run."""
+"""Note that an attached job trains as its plain command would, because it cannot have a run.
+
+An integration calls this when an error of ours, or a feature that cannot be saved, prevents the
+run.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ def show_unprotected(directory: str, reason: str) -> None:
     from unbroken.store.logs.board import write_board
     from unbroken.store.tiers.choose import tier_at
 
-    with contextlib.suppress(UnbrokenError, OSError):  # the log has it
+    with contextlib.suppress(UnbrokenError, OSError):  # the log has the reason too
         if not has_run(directory):
             board = Board(time_s=unix_time(SystemClock()), unprotected=reason)
             write_board(tier_at(directory), board)

@@ -1,4 +1,4 @@
-"""Make a stack's training method run inside an adapter."""
+"""Make a trainer's training method run inside an adapter. Plug-ins call `attach` for that."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Describe the constants that a module's import has made, to compare them between two processes.
 
 A script sets `settings.THRESHOLD = 0.1`, and then imports a module that copies the constant. The
-fork server imports that module without the script's line, so its copy is another. The same happens
-with whatever else an import reads, such as `sys.argv` or the default dtype. Nothing shows all those
-reads, so the results are compared.
+fork server imports that module without the script's line, so its copy has the old value. The same
+happens with whatever else an import reads, such as `sys.argv` or the default dtype. Nothing shows
+all those reads, so the results are compared.
 
 No code of the library runs here, because a lazy object would load itself.
 """
@@ -65,7 +65,10 @@ def _is_imported(name: str, key: str, value: str) -> bool:
 
 
 def _entries(found: Mapping[Any, Any]) -> str:
-    """Only numbers count, because other modules add their names to a shared registry."""
+    """Describe the numbers in a dict or a namespace.
+
+    Other values are left out, because other modules add their names to a shared registry.
+    """
     if len(found) > MAX_ITEMS:
         return ""
     texts = (

@@ -1,8 +1,8 @@
 """Honour environment variables that a script sets before it imports torch.
 
-A forked worker has torch imported already, so a variable that torch reads at import would come too
-late. When the script reaches that import with such a variable changed, the worker restarts itself
-as a new interpreter.
+A forked worker has torch imported already, so a line such as `os.environ["OMP_NUM_THREADS"] = "4"`
+at the top of the script would come too late. When the script reaches that import with such a
+variable changed, the worker restarts itself as a new interpreter.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ it.
 """
 
 READ_AT_EACH_USE = frozenset({"PYTORCH_NVML_BASED_CUDA_CHECK"})
-"""Lightning sets this when it is imported."""
+"""Variables that may be set after the import of torch. Lightning sets this one at its own import.
+"""
 
 _read: set[str] = set()
 _packages: set[str] = set()

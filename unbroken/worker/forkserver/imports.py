@@ -81,7 +81,7 @@ class Import(Struct, kw_only=True):
     def relative_to(self, inherited: dict[str, int]) -> Import:
         """Keep only the variables that differ from those that the worker has inherited.
 
-        The others belong to its node.
+        The inherited variables belong to the worker's node.
         """
         unset = dict.fromkeys(inherited, _UNSET)
         changes = [dict((unset | found).items() - inherited.items()) for found in self.environments]
@@ -175,7 +175,7 @@ class _Recorder:
             self._entry = Import()
             with contextlib.suppress(OSError):
                 self._write(spec.name)
-        # Comparing this takes a microsecond.
+        # Comparing the raw dict of the environment takes only a microsecond.
         now: dict[bytes, bytes] = os.environ._data  # type: ignore[attr-defined]
         if not self._stack or now != self._environment:
             self._environment = dict(now)
@@ -194,7 +194,7 @@ class _Recorder:
                 self._write("")
             return
         loaded.fingerprint = fingerprint(loaded.name)
-        if loaded.name == "numpy.random":  # its entropy, before another module can seed it
+        if loaded.name == "numpy.random":  # note its state before another module can seed it
             self._unseeded_now()
         if not self._stack:
             # Asking after each module would add a second to the import of a trainer.

@@ -1,10 +1,14 @@
-"""Repeat a worker's imports in a fork server, except those that a restarted worker could tell from
-its own.
+"""Repeat a worker's imports in a fork server, so that a restarted worker finds them done.
+
+A module is skipped if the worker could notice the difference, for example because the import reads
+RANK, starts a thread or keeps a file open. That is an *offence*. It *spoils* the process that has
+made the import, which must not fork workers afterwards.
 
 An import cannot be undone. To go on past a module that must be skipped, the server therefore lets a
-throw-away fork try the imports first, and repeats only those that were safe. That fork checks each
-module when it has loaded, so the innermost one is blamed. The modules that import a skipped one are
-skipped too. Their other dependencies are still loaded, and those usually take most of the time.
+throw-away fork (a *probe*) try the imports first, and repeats only those that were safe. That fork
+checks each module when it has loaded, so the innermost one is blamed. The modules that import a
+skipped one are skipped too. Their other dependencies are still loaded, and those usually take most
+of the time.
 
 Some libraries read LOCAL_RANK in their logger, which nearly all their modules import. A standby
 process that is assigned to one local rank imports those in advance.
@@ -55,13 +59,13 @@ CUDA_DRIVER = "libcuda.so.1"
 LOG_POLL_S = 0.02
 
 MAX_PROBES = 1000
-"""Each costs a fork. After so many, the remaining imports are left to the workers."""
+"""Each probe costs a fork. After this many, the remaining imports are left to the workers."""
 
 
 class Offence(Struct, frozen=True):
     """Why the last module of `stack` must not be preloaded.
 
-    The others were importing it. Without a reason, it was skipped earlier.
+    The modules before it were importing it. Without a reason, it was skipped earlier.
     """
 
     stack: list[str]
@@ -80,13 +84,13 @@ class _Seen(NamedTuple):
 _seen: dict[str, _Seen] = {}
 _skipped: set[str] = set()
 _need_rank: list[Import] = []
-"""A server passes these on to its successors.
+"""A server passes these three on to its successors.
 
-The last holds the imports that were skipped since a module read LOCAL_RANK.
+Once a module has been skipped for reading LOCAL_RANK, `_need_rank` collects all skipped imports.
 """
 
 _raised_in_worker: set[str] = set()
-"""A module in an import cycle may fail at first, and load later."""
+"""The modules whose import has raised in the worker. One in an import cycle may load later."""
 
 _set_by_imports: set[tuple[str, int]] = set()
 """Variables with the checksums that libraries gave them in the worker.

@@ -119,7 +119,7 @@ class Extend(Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Park(Struct, frozen=True, kw_only=True, tag=True):
-    """A request to start a hot standby; see `Parking`.
+    """A request to start a hot standby, which runs the script's set-up and waits (`Parking`).
 
     The descriptor on which it gets its orders follows.
     """
@@ -173,11 +173,11 @@ def main(argv: list[str]) -> None:
     die_with_parent()
     # The keyboard's interrupt is the launcher's business.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # A shell makes a background job ignore these two. Its workers do not, with or without a head
-    # start.
+    # A shell makes a background job ignore SIGINT and SIGQUIT. Workers must not ignore them,
+    # whether or not this server had a head start.
     on_interrupt = signal.default_int_handler
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
-    # They stay pending in a fork until it becomes a worker.
+    # These signals stay pending in a fork until it becomes a worker.
     signal.pthread_sigmask(signal.SIG_BLOCK, GROUP_SIGNALS)
     setproctitle(f"unbroken: warm fork server of process {os.getppid()}")
     launcher = os.getppid()
@@ -302,7 +302,7 @@ def preload(modules: list[str]) -> Warmed:
         try:
             importlib.import_module(name)
         except Exception as error:  # noqa: BLE001
-            # Said to the launcher; the worker that needs the module meets it itself.
+            # The launcher is told. A worker that needs the module gets the error itself.
             dropped[name] = f"{type(error).__name__}: {error}"[:300]
             continue
         _note_default_threads()
@@ -470,7 +470,7 @@ def _stand_by(
     leave()
     die_with_parent()
     setproctitle("unbroken: standby worker")
-    # Before the device's context, after which this process must not fork.
+    # Import first: the probes fork, which is unsafe once this process has a device context.
     if local_rank and not orders.poll(SETTLE_S):
         before = os.environ | {"LOCAL_RANK": local_rank}
         with _silenced():
@@ -482,7 +482,7 @@ def _stand_by(
         os.environ.update(env)
         try:
             hold(say)
-        except Exception:  # noqa: BLE001  (it has been said; half a context is worse than none)
+        except Exception:  # noqa: BLE001  (`hold` has logged it, and the context may be half made)
             os._exit(1)
     try:
         order = msgspec.json.decode(orders.recv_bytes(), type=Order)
@@ -547,8 +547,8 @@ def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | N
         early_environment.watch(order.argv)
     if park is None:
         script.start_agent_early(order.argv)
-    # Before the import log, which must take the seeded generators for unseeded ones. `script.main`
-    # tries again, and reports an error.
+    # The record seeds the generators. It begins before the import log, which must not take that for
+    # the script's seeding. After an error, `script.main` tries again and reports it.
     with contextlib.suppress(UnbrokenError):
         recording.begin(
             order.argv[1:] if order.argv[0] == "-m" else order.argv, is_standby=park is not None

@@ -36,7 +36,7 @@ def hold(say: Callable[[str], None]) -> None:
         return
     try:
         say(f"a standby process holds a context on {_make(torch, device.type)}")
-    except Exception as error:  # raised again, once it has been said
+    except Exception as error:  # it is logged, and raised again
         say(
             f"a standby process cannot hold a context on a {device.type} device, so its worker is "
             f"forked on demand: {error}"

@@ -1,5 +1,8 @@
 """Tell the job's own calls from those of unbroken, and of libraries that look after their files and
 names themselves.
+
+The hooks on files, clocks and seeds ask `job_caller` before they act. An `open` in the script
+concerns the launch record, but one in Triton's cache or in W&B's client does not.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ CACHES = tuple(
         ),
     )
 )
-"""Several jobs can use these at once."""
+"""The modules that look after their own files and names, so several jobs can use them at once."""
 
 _SERVICES = tuple(
     f"{name}."
@@ -56,7 +59,7 @@ _WRAPPERS = (
 )
 
 _OWN_WRITER = "unbroken.worker.job_files.check."
-"""Its audit hook writes its marks in the middle of the job's calls."""
+"""This module is never skipped, because its audit hook writes in the middle of the job's calls."""
 
 
 def job_caller(skipped: tuple[str, ...] = ()) -> FrameType | None:

@@ -1,4 +1,7 @@
-"""Remove from a command what only belongs to one launch: addresses, job ids and the time."""
+"""Remove from a command what only belongs to one launch: addresses, job ids and the time.
+
+Two launches can then be compared: a different `--master-port` does not make another training.
+"""
 
 from __future__ import annotations
 

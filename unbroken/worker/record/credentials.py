@@ -1,4 +1,7 @@
-"""Recognise files that may hold a credential. Their content stays in the launcher's private folder.
+"""Recognise files that may hold a credential, such as a script with an API key in it.
+
+The launch record copies the job's code and settings to the run folder, for restarts on other nodes.
+The content of such a file stays in the launcher's private folder instead.
 
 A false match costs little: a spare node then stops if that file has been edited, instead of getting
 its first content.

@@ -1,4 +1,4 @@
-"""The launch record of this process."""
+"""The global through which the hooks and the session find this process's launch record."""
 
 from __future__ import annotations
 

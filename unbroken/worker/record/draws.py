@@ -1,8 +1,9 @@
 """Give the generators that a script never seeds the same draws at each start, and different ones on
 each rank.
 
-Only the seeds of pseudo-random generators are replaced. `os.urandom`, and with it `secrets`, `uuid`
-and `SystemRandom`, is left alone.
+A set-up that splits its data with an unseeded `random.shuffle` would otherwise train on another
+split after a restart. Only the seeds of pseudo-random generators are replaced. `os.urandom`, and
+with it `secrets`, `uuid` and `SystemRandom`, is left alone.
 """
 
 from __future__ import annotations
@@ -84,7 +85,9 @@ class Draws(ExitStack):
         return xxh3_128_intdigest(f"{self._seed} {self._rank} {name}".encode()) % (1 << bits)
 
     def _next_seed(self, bits: int) -> int | None:
-        """Each call site counts its own calls, so a branch that a restart skips, as for a cache,
+        """Return the seed for a new generator of the set-up, or None to leave it real entropy.
+
+        Each call site counts its own calls, so a branch that a restart skips, as for a cache,
         shifts no other seed.
         """
         caller = job_caller() if self._is_set_up() and not self._is_importing else None
@@ -157,9 +160,9 @@ class Draws(ExitStack):
         return module
 
     def _undo_draws(self, before: dict[str, Any]) -> None:
-        """A generator that the script has seeded keeps them, as under the plain command.
+        """Take back an import's draws from the generators that the script has not seeded.
 
-        Such an import is not preloaded.
+        A seeded generator keeps them, as under the plain command. Such an import is not preloaded.
         """
         unseeded = self._unseeded()
         if "python" in unseeded:

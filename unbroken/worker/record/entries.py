@@ -123,7 +123,7 @@ class FileState(Struct, frozen=True, array_like=True):
 
     Attributes:
         target: Where a link points.
-        digest: Of a small file whose content is recorded.
+        digest: The digest of the content, if the file is small and its content is recorded.
     """
 
     mode: int
@@ -165,7 +165,10 @@ class Appended(_Entry, frozen=True):
 
 
 class Idle(_Entry, frozen=True):
-    """A rank has stopped following one of very many logs. The other fields are its `Tally`."""
+    """A rank has stopped counting its writes to one of very many logs.
+
+    The other fields are its last count: a `Tally` of `job_files/tallies.py`.
+    """
 
     path: str
     base: int

@@ -1,4 +1,7 @@
-"""What the earlier starts of a job have recorded."""
+"""What the earlier starts of a job have recorded.
+
+A restart asks it, for example, which files the first start has read: `history.entries(Input)`.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,9 @@ class History:
     """The lines of the rounds before this one, oldest first, since the launch that created the run.
 
     Args:
-        lines: In any order of rounds. A line may appear twice.
-        launch: This launch.
-        round_: This round.
+        lines: The stored lines, in any order of rounds. A line may appear twice.
+        launch: The id of this launch.
+        round_: The id of this start of the workers, whose own lines are left out.
     """
 
     def __init__(self, lines: Iterable[Line], launch: str, round_: str) -> None:

@@ -1,4 +1,7 @@
-"""A replacement for a built-in function that other code cannot tell from it."""
+"""A replacement for a built-in function that other code cannot tell from it.
+
+The launch record and `job_files` put these in place of functions such as `open` and `torch.seed`.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""Hold the job's own code and its settings files still, and name the other inputs that have
-changed.
+"""Give a restart the code and the settings files that the first start has read.
+
+If a person edits `train.py` or `config.yaml` while the job runs, a restart must not train with the
+edit. The record therefore keeps the content of such a file, which is then called *held*. Other
+inputs, such as data files, are only compared, so that a change can be reported.
 """
 
 from __future__ import annotations
@@ -118,9 +121,9 @@ class Inputs:
         return None
 
     def read_file(self, path: str, section: int) -> bytes | None:
-        """Like `read_code`, for any file that the job opens.
+        """Record a file that the job opens. Return the content to use instead, or None.
 
-        Its loop gets the disk's content, because a person may steer it that way.
+        The training loop gets the disk's content, because a person may steer it through a file.
         """
         seen = self._seen.get(path)
         if is_training(section):
@@ -240,7 +243,7 @@ class Inputs:
         if now is not None:
             return now.is_held == entry.is_held and now.version != entry.version
         comes_from_disk = history.is_new_launch or self._takes_edits
-        # It is imported later.
+        # This process has not read the file yet, but may import it later.
         return (
             bool(entry.module)
             and comes_from_disk

@@ -53,12 +53,12 @@ DAMAGED = (
 
 @dataclass(kw_only=True)
 class Process:
-    """Who keeps the record.
+    """What a `LaunchRecord` needs to know about its process. `recording.py` fills it in.
 
     Attributes:
         private: This command's folder inside the launcher's private one.
         program: Names the script or module. A shell script may run several.
-        seed: For the unseeded generators, unless the run has one already.
+        seed: The seed for the unseeded generators, unless the run has one already.
         copy: The index of its command among the copies that a platform has started.
         directory: The folder of an existing run that the process is expected to open, or "".
         future_directory: The folder of `--attach`, if it has no run yet.
@@ -110,16 +110,18 @@ class Process:
 
 
 class LaunchRecord:
-    """The hooks feed it, and the session tells it when a run is opened and closed.
+    """One process's view of the launch record.
 
-    All of them go through `call`.
+    The hooks report what the program reads, and the session reports when a run is opened and
+    closed. All of them go through `call`.
 
     Attributes:
         section: 0 before the first training, 1 in that training, 2 after it, and so on.
         completed: Returns the number of finished steps.
         on_rank: Called when a hot standby learns its rank.
         differs: This launch has other arguments or files than the one before.
-        is_changed: It differs, or this restart has taken edits. With "continue" it is assumed.
+        is_changed: The launch `differs`, or this restart has taken edits. It is assumed if
+            `if_changed` is "continue".
         is_other_training: The run has begun anew with other settings, or on a branch.
         parent_reads: In a spawned rank, the `reads` of the process that has started it.
     """
@@ -190,7 +192,10 @@ class LaunchRecord:
         return self.call(self.timestamps.formatted, call, text) if self.is_set_up() else None
 
     def reads(self) -> Reads:
-        """Include the parent's, which passes its settings to a rank as arguments."""
+        """Return the files and variables that this program has read.
+
+        Those of its parent count too, because a parent passes its settings to a rank as arguments.
+        """
         new_files = self._shell_settings.files.copy()
         own = Reads(
             held=self.inputs.held(),

@@ -1,4 +1,8 @@
-"""What a program has read, in a form that it can pass to a child process."""
+"""What a program has read, in a form that it can pass to a child process.
+
+`same_training` compares these between launches. A parent sends its own to each rank that it starts
+with `torch.multiprocessing.spawn`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,8 @@ class Reads(msgspec.Struct, frozen=True):
     """The files and variables that a program has read so far.
 
     Attributes:
-        held, data: See `Inputs`.
+        held: The code and settings files, whose content is recorded.
+        data: The other files, which are only compared.
         readers: For each variable, the files of the code that has looked it up.
         assigned: The variables that the program has changed itself.
         new_files, streams: What its shell has written for it. See `ShellSettings`.

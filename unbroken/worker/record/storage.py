@@ -3,7 +3,8 @@ the run folder.
 
 The private copy is written at once, and serves the restarts on this node. It never waits for a file
 server, and creates no folder that the program might refuse. The shared copy serves other nodes and
-later launches. A rank adds to it only what rank 0 does not have.
+later launches. To *share* an entry is to add it there. A rank shares only what rank 0 does not
+have.
 """
 
 from __future__ import annotations
@@ -145,7 +146,9 @@ class Storage:
         return None
 
     def read_tallies(self, ranks: Iterable[int] | None) -> Iterator[tuple[int, bytes]]:
-        """Yield the rank and the content of each copy."""
+        """Yield the rank and the content of each file of `job_files/tallies.py`, on this node and
+        in the run folder.
+        """
         names = [f"{rank:06d}{_TALLIES}" for rank in ranks or ()]
         for pattern in names or [f"*{_TALLIES}"]:
             for private in self._private.glob(pattern):
@@ -234,13 +237,19 @@ class Storage:
         return os.path.join(os.path.realpath(folder), "kept")
 
     def _of_this_user(self, path: str) -> str:
-        """A teammate who resumes the run cannot use the first user's private files."""
+        """Return the path, with this user's id appended if another user's file is in the way.
+
+        A teammate who resumes the run cannot use the first user's private files.
+        """
         file = os.path.join(self._directory, path)
         is_anothers = os.path.exists(file) and not os.access(file, os.R_OK | os.W_OK)
         return f"{path}.{os.geteuid()}" if is_anothers else path
 
     def _may_be_anothers_work(self, path: str) -> bool:
-        """A restart runs the recorded code, and the run folder may be writable for a group."""
+        """Return True if another user may have written this file.
+
+        A restart runs the recorded code, and the run folder may be writable for a group.
+        """
         try:
             status = os.stat(os.path.join(self._directory, path))
         except OSError:  # a bucket has no owners
@@ -261,7 +270,7 @@ class Storage:
                 ).start()
 
     def _share_while_due(self) -> None:
-        """The pause lets a step that creates a thousand files cause a few writes only."""
+        """Share until nothing is due. With the pause, a thousand new files cause few writes."""
         while True:
             try:
                 self.share()
@@ -352,7 +361,7 @@ class Storage:
 
 
 def _is_public(path: str) -> bool:
-    """An object in a bucket has no mode."""
+    """Return True if all users may read a file. Its copy in a bucket has no mode to protect it."""
     with contextlib.suppress(OSError):
         return bool(os.stat(path).st_mode & stat.S_IROTH)
     return False
@@ -385,13 +394,13 @@ def _write(path: str | Path, mode: str, data: bytes) -> None:
 
 
 def encoded(values: Iterable[Any]) -> bytes:
-    """The first line break ends a line that a kill has torn."""
+    """Return JSON lines. The leading line break ends a line that a kill has torn."""
     return b"\n" + msgspec.json.Encoder().encode_lines(values)
 
 
 def decoded(data: bytes, kind: Any) -> Iterator[Any]:
     decoder = msgspec.json.Decoder(kind)
     for line in filter(None, data.split(b"\n")):
-        # Torn, or from a later version.
+        # Skip a line that is torn, or from a later version.
         with contextlib.suppress(msgspec.MsgspecError, UnicodeError):
             yield decoder.decode(line)

@@ -1,7 +1,8 @@
 """Repeat the times and the random names after which a set-up has named its outputs.
 
-The clock itself keeps running, because timeouts and signed requests need it. `datetime` formats
-through `time.strftime` too.
+A script that writes to `runs/{time.strftime(...)}` would otherwise get a new folder at each
+restart. The clock itself keeps running, because timeouts and signed requests need it. `datetime`
+formats through `time.strftime` too.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Timestamps:
         self._unused: dict[str, str] = {}
 
     def formatted(self, pattern: str, text: str) -> str:
-        """Return the text that the job gets."""
+        """Return the text that the same call had at the first start, or else `text`."""
         caller = job_caller()
         if caller is None:
             return text

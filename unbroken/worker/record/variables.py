@@ -1,4 +1,8 @@
-"""Note which environment variables a set-up looks up by name."""
+"""Note which environment variables a set-up looks up by name.
+
+A variable that the script reads, as in `os.environ["LR"]`, may be a setting. `same_training` needs
+to know that when it compares two launches.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """A hot standby's own side: where it waits, and how it becomes a worker.
 
-`job_files/side_effects.py` and `native_writes` keep it from the job's files.
+A hot standby runs the script's set-up while the job still trains, so that a restart need not wait
+for it. `job_files/side_effects.py` and `native_writes` keep it from the job's files. A *group* has
+one standby for each rank of a future round.
 
 1. `cluster/leader/standby_groups.py` plans a group for a planned change of nodes, or for each
    likely next round, and `cluster/launcher/standbys.py` starts each node's part.

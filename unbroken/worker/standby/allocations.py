@@ -28,7 +28,10 @@ BUDGET_BYTES = 32 << 20
 
 
 class AllocationLimit:
-    """Covers the main thread and thread pools, in which transformers loads weights."""
+    """Counts a standby's allocations on its device, and makes it wait beyond `BUDGET_BYTES`.
+
+    It covers the main thread and thread pools, in which transformers loads weights.
+    """
 
     def __init__(self, parking: Parking, device_type: str) -> None:
         self.parking = parking
@@ -91,7 +94,7 @@ class AllocationLimit:
 
 
 class _Mode(TorchDispatchMode):
-    """Is active in the thread that creates it.
+    """Shows each operator of the thread that creates it to an `AllocationLimit`.
 
     It bypasses `__enter__`, whose flags are global although modes are not.
     """

@@ -42,7 +42,10 @@ class Record(Protocol):
 
 
 class CollectiveGate:
-    """Counts the arrivals in the standbys' store, until the promotion."""
+    """Holds each collective of a standby until all its peers have reached it.
+
+    It counts the arrivals in the standbys' store, until the promotion.
+    """
 
     def __init__(self, parking: Parking, find_record: Callable[[], Record | None]) -> None:
         self._find_record = find_record

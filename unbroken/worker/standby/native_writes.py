@@ -1,7 +1,8 @@
 """Keep a hot standby's native code and children from the job's files.
 
-`tracer` does that for any code. Where tracing is forbidden, the standby waits at the libraries that
-are known to write outside Python.
+The job is still training, so a standby that opens its SQLite database or HDF5 file could damage it,
+and Python's file hooks would not notice. `tracer` holds such calls of any code. Where tracing is
+forbidden, the standby waits at the libraries that are known to write outside Python.
 """
 
 from __future__ import annotations

@@ -3,8 +3,9 @@ real worker.
 
 That is where the script opens its run, or earlier if it looks up a variable that is not known yet.
 A standby in a group knows its rank and its peers. A single one has the variables of one likely
-rank, without MASTER_ADDR. It can become any rank that has the same value in those that the script
-has read.
+rank, without MASTER_ADDR. A lookup in `os.environ` *ties* it to that variable's value: it can only
+become a rank that has the same value. Lookups in `os.environb` are not observed. Becoming a worker
+is its *promotion*.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ class Rules(Struct, frozen=True, kw_only=True):
 
 
 class Parking:
-    """Observes this process's lookups in `os.environ`, and takes the launcher's order in a
-    background thread.
+    """The state of a hot standby. It observes the lookups in `os.environ`, and takes the launcher's
+    order in a background thread.
 
     Attributes:
         is_promoted: Set once this process is a worker.
@@ -108,7 +109,7 @@ class Parking:
         if self.rules.is_guarded:
             self._guard_files(orders)
         _current = self
-        # A method of `environ`.
+        # Unlike a bound method, the lambda gets `environ` as its first argument.
         self._patch = Patch(
             declared.STANDBY_VARIABLES,
             self._kind,
@@ -149,7 +150,7 @@ class Parking:
                 tell(Unparked(), self._given.get(LAUNCH_FILE, ""))
 
     def report(self, where: str, more: str = "") -> None:
-        """Like `settle`.
+        """Tell the launcher that this process waits, as `settle` does.
 
         The first call also prints the place, with the memory that this process takes.
         """
@@ -267,7 +268,7 @@ def parking() -> Parking | None:
 
 
 def wait_for_promotion(where: str) -> None:
-    """See `Parking.wait`. A worker returns at once."""
+    """In a hot standby, report `where` it waits and block until the promotion. A worker goes on."""
     if (standby := parking()) is not None:
         standby.wait(where)
 

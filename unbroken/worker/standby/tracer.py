@@ -118,9 +118,9 @@ class Permissions:
             return True
         if os.path.lexists(path):
             is_device = change.action == "opened" and stat.S_ISCHR(os.lstat(path).st_mode)
-            return is_device or change.action == "created"  # which fails
+            return is_device or change.action == "created"  # that call fails anyway
         folder = os.path.dirname(path)
-        if change.action == "removed" or not os.path.isdir(folder):  # so do these
+        if change.action == "removed" or not os.path.isdir(folder):  # these calls fail too
             return True
         is_own = folder in self._temporary or "/.cache/" in path
         if is_own:
@@ -199,7 +199,7 @@ class Tracer:
         self._detach()
 
     def _note_release(self, *_: object) -> None:
-        """The sender's own system call ends the wait in `run`."""
+        """Handle `RELEASE`. The standby's own call to send it ends the wait in `run`."""
         self._is_released = True
 
     def _pause(self) -> None:
