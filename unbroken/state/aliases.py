@@ -1,7 +1,7 @@
-"""Check that tensors which are stored as aliases of others really have their values.
+"""Check that a tensor which is stored as an alias of another really has the same values.
 
-`flatten` finds ties by address. If a kind of tensor ever gives a misleading one, its values would
-be in no checkpoint.
+`flatten` stores tied weights once, and recognizes them by their address in memory. If a tensor
+class ever reported a misleading address, that tensor's values would be in no checkpoint.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from unbroken.state.flatten import Item
 
 
 class AliasCheck:
-    """Compares the values whenever the set of aliases is new, which is once for most runs."""
+    """Compares the tied tensors whenever the set of aliases changes, which is once in most runs."""
 
     def __init__(self) -> None:
         self._checked: set[tuple[str, object]] = set()

@@ -1,6 +1,7 @@
 """Check that a checkpoint fits the live objects before any of them is changed.
 
-One error lists every difference.
+If the user has edited the model between two starts, `TrainingState.restore` raises one error that
+lists every difference.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ _FIXED_SHARDS = (RANK_WEIGHTS, unportable.POINTER)
 
 
 class Fit:
-    """Collects differences. Live objects are given by key, a single one under "".
+    """The differences between a checkpoint and the live objects.
+
+    Call a comparing method for each part of the state, and then `require`. `place` is that part's
+    pointer, such as "/scheduler". Live objects are given by key, a single one under "".
 
     `unedited` holds the pointers of objects that the script builds as it did when the run was
     created. Their layout may differ from the checkpoint's, because training has changed it.
@@ -183,7 +187,7 @@ def _tail(key: str) -> str:
 def _fits(stored: Piece, live: Piece) -> bool:
     if "alias" in (stored.dtype, live.dtype):
         return True
-    if stored.scope == "rank":  # a rank's own shard is stored without its place in the whole tensor
+    if stored.scope == "rank":  # a per-rank shard is stored without the whole tensor's shape
         return (stored.dtype, stored.shape) == (live.dtype, live.shape)
     return _form(stored) == _form(live)
 

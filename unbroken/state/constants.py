@@ -1,8 +1,7 @@
-"""Find the large tensors of a rank's own state that stay the same for many steps, such as a loaded
-shard of the data.
+"""Find large tensors that stay the same for many steps, such as a loader's shard of the data.
 
-They are labelled `CONSTANT`, and so staged once, like frozen weights. The label is only a hint:
-each snapshot still fingerprints them.
+Their pieces get the kind `CONSTANT`. As with frozen weights, one snapshot then copies them, and
+later snapshots refer to that copy. The label is only a hint: each snapshot still fingerprints them.
 """
 
 from __future__ import annotations
@@ -24,15 +23,18 @@ _NUM_SAMPLES = 64
 
 
 class ConstantTensors:
-    """Remembers a sample of each large tensor, and the step in which it first had that sample."""
+    """Labels the constant tensors of a rank's loader.
+
+    It remembers a few sampled elements of each large tensor, and the first step with that sample.
+    """
 
     def __init__(self) -> None:
         self._first_steps: dict[Piece, int] = {}
 
     def label(self, items: Iterable[Item], step: int) -> None:
-        """Relabel the items that an earlier step had too.
+        """Mark as `CONSTANT` each item whose tensor had the same sample at an earlier step.
 
-        The sample is part of the label, so the next shard is another piece.
+        The sample's digest is part of the piece, so the loader's next shard is a different piece.
         """
         first_steps = {}
         for item in [item for item in items if type(item.data) is not bytes]:
@@ -46,10 +48,10 @@ class ConstantTensors:
 
 
 def label_token_shards(items: Iterable[Item]) -> None:
-    """Relabel the large integer tensors on the host, among items that replicas may share.
+    """Mark the large integer tensors on the host as `CONSTANT`, among the items of held state.
 
-    Replicas must describe a piece alike, but they do not look at the same steps. So the tensor
-    alone decides here.
+    Replicas may share these pieces and must then describe them alike, but they do not list their
+    items at the same steps. So the label depends only on the tensor, and not on its history.
     """
     for item in items:
         is_tokens = (

@@ -62,8 +62,8 @@ class Engine(ABC):
 
     @abstractmethod
     def ranges(self) -> Iterator[tuple[torch.Tensor, Box, int]]:
-        """Yield each of that view's `owners` that is flattened, with this rank's range and the
-        number of elements of the whole.
+        """Yield each flattened tensor among the `owners` of the `optimizer_state` view, with this
+        rank's range of it and the number of elements of the whole.
         """
 
     @property
@@ -105,7 +105,7 @@ class Engine(ABC):
         return True
 
     def to_stored(self, items: list[Item]) -> list[Item]:
-        """Leave out the items that only describe this rank's part."""
+        """Leave out items that would differ between ranks, such as a list of this rank's names."""
         return items
 
     def to_local(self, pieces: Pieces) -> Pieces:

@@ -1,4 +1,7 @@
-"""Find non-finite values in live tensors on any device, by the rule of `core.codec.finite`."""
+"""Find NaN and infinity in the live state, such as before the first step or after the last.
+
+This applies the rule of `core.codec.finite`, which scans bytes, to tensors on any device.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,10 @@ Owners = Mapping[str, torch.Tensor]
 
 
 class FlatShards:
-    """The ranges that this rank holds. False if there are none.
+    """Converts between this rank's ranges of flattened parameters and the checkpoint's shards.
+
+    An *owner* is the tensor whose range a piece has: a parameter, for itself and for its optimizer
+    state. The object is false if nothing is flattened.
 
     Args:
         models: The models, whose parameters FSDP1 or ZeRO 3 may shard.
@@ -84,7 +87,7 @@ class FlatShards:
             ):
                 found.append(item)
             elif (tied := first.setdefault(id(item.data), piece.pointer)) != piece.pointer:
-                # `flatten` finds no tie of empty tensors.
+                # `flatten` finds ties by address, so it misses those whose range here is empty.
                 found.append(
                     Item(replace(piece, dtype=ALIAS, shape=(), kind="parameter"), tied.encode())
                 )

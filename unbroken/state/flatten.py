@@ -1,4 +1,8 @@
-"""Flatten nested state into named pieces. Tensors are referenced, not copied."""
+"""Flatten nested state into named pieces. Tensors are referenced, not copied.
+
+`{"w": tensor, "step": 3}` gives three pieces: the dict itself, /w and /step. `tree` lists how each
+type is stored, and `rebuild` does the reverse.
+"""
 
 from __future__ import annotations
 
@@ -124,8 +128,8 @@ def _remedy(value: Any) -> str:
 class _Walk:
     """One traversal of a state.
 
-    All pieces get the labels of `like` (scope, role, layer, kind, captured). For `shards`, see
-    `flatten`.
+    All pieces get the labels of `like` (scope, role, layer, kind, captured). With `shards`, a
+    DTensor gives only this rank's shard.
     """
 
     def __init__(self, like: Piece, shards: bool) -> None:
@@ -155,7 +159,8 @@ class _Walk:
     ) -> None:
         if pointer[MAX_POINTER_CHARS:] or len(self.items) >= MAX_PIECES:
             raise self.refuse(_TOO_MANY)
-        # Bytes that lie in `extras` as a plain value come back unchanged, so they stay in the root.
+        # An object may serialise the same state to other bytes each time, so its pickle is kept out
+        # of the state root. Plain bytes in `extras` come back unchanged, so they stay in the root.
         is_serialised = self._like.kind == "module_state" or (
             self._like.kind == "extra" and self._open_objects > 0
         )
@@ -332,7 +337,7 @@ class _Walk:
         for name, key, child in zip(names, keys, children, strict=True):
             below = f"{pointer}/{name}"
             if has_room and type(child) in _SIMPLE and not below[MAX_POINTER_CHARS:]:
-                # Most of the small state that each snapshot reads anew, so `add` is spared.
+                # A shortcut past `add`: such scalars are most of what each snapshot reads anew.
                 dtype, encode = scalars.ENCODE[type(child)]
                 piece = structs.replace(like, pointer=below, dtype=dtype)
                 self.items += [Item(piece, encode(child))]

@@ -1,5 +1,5 @@
-"""Convert user-held generators to plain dicts and back: torch.Generator, NumPy's Generator and
-RandomState, and random.Random.
+"""Convert a script's random generators to plain dicts and back: torch.Generator, NumPy's Generator
+and RandomState, and random.Random. `rng` handles the global generators.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """The functions for one type of generator: read its state as a dict, create one from a state,
-    and load a state into one.
+    """The stored name and the functions for one type of generator.
+
+    `take` reads its state as a dict, `make` creates a generator from a state, and `put` loads a
+    state into one. `same` tells whether a state is for the same algorithm or type of device.
     """
 
     name: str

@@ -1,8 +1,8 @@
-"""Determine which part of each tensor a rank holds in a sharded state.
+"""Determine which box of each stored tensor this rank must load, if the state has DTensors.
 
 Optimizer state with its parameter's shape is sharded like the parameter, and all other state is
-replicated. This rule lets stored state be placed on any mesh before the optimizer has created its
-own.
+replicated. This rule lets a restore place stored state on any mesh, although the optimizer has not
+created any state yet.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ def _options() -> dict[type, tuple[str, ...]]:
 
 
 class Slot(NamedTuple):
-    """Where a parameter or buffer is registered.
+    """Where a parameter or buffer is registered in a module. It is unrelated to a snapshot's slot.
 
     `name` is relative to the model with this `key`.
     """
@@ -83,7 +83,7 @@ def form_of(tensor: torch.Tensor | None) -> Form:
 
 
 def folded(parts: dict[str, Any]) -> Any:
-    """Leave out the key of a single model, optimizer or scheduler."""
+    """Return `{"": x}` as `x`, so that a single model, optimizer or scheduler has no key."""
     return parts[""] if set(parts) == {""} else parts
 
 
@@ -92,10 +92,11 @@ def _join(prefix: str, name: str) -> str:
 
 
 class ModelState:
-    """The state of a run's models.
+    """Lists the pieces of a run's models (`items`), and loads them back (`check`, then `restore`).
 
     Attributes:
-        extended: False for a run created with capture version 1. See `TrainingState`.
+        extended: False for a run created with capture version 1, which saves less state. See
+            `naming.Origin`.
         summed: Names of the integer buffers whose increments are added up over the units of a step.
         first_ranks_buffers: In a checkpoint of release 0.1.0, the first rank's values of the
             buffers that differ between ranks. They are needed until that checkpoint is verified.
@@ -457,7 +458,8 @@ class ModelState:
 
     def _changed_attributes(self, module: nn.Module) -> dict[str, Any]:
         if any(map(torch.is_tensor, vars(module).values())):
-            # They may describe a tensor that is not saved, so the module must rebuild its cache.
+            # The scalar attributes may describe a tensor attribute, which is not saved. They are
+            # left out, so that the module rebuilds its cache.
             return {}
         initial = self._initial_attributes.get(module, {})
         return {
@@ -645,7 +647,7 @@ class ModelState:
                 try:
                     module_hooks.run_load_code(model, {})
                 except (RuntimeError, KeyError, TypeError, ValueError) as error:
-                    # Load code that only accepts a foreign format.
+                    # Some load code accepts only another format than the model's own.
                     logger.warning(
                         f"{type(model).__name__}.load_state_dict() rejects the model's own "
                         f"state_dict() ({error!r:.200}). Parameters and buffers were restored "

@@ -1,4 +1,7 @@
-"""The piece /naming: what a restore needs to know besides the values."""
+"""The format of the piece /naming, which holds what a restore or export needs besides the values.
+
+Examples are the order of each optimizer's parameters, and which buffers are non-persistent.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,8 @@ class Origin(msgspec.Struct):
     Attributes:
         capture: Version 1 leaves out wrapped optimizers, custom module state and resized
             parameters, and has no per-rank caches. A run keeps its version, and so its state roots.
-        settings: See `state.settings`.
+        settings: The initial options of the optimizers and schedulers, such as the learning rate.
+            `state.settings` uses them to recognize an edited script.
         layouts: A digest of the layout of each optimizer and extra. If a script still builds the
             same layout, any difference from the checkpoint was made by training and is restored.
         is_imported: The weights came from `start_from`, so the models' load code has run before

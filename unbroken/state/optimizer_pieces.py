@@ -1,5 +1,7 @@
-"""List the pieces of the optimizers' per-parameter state, without flattening it again while only
-its values change.
+"""List the pieces of the optimizers' state for a snapshot.
+
+Usually only the values change between steps. `OptimizerPieces` therefore flattens the state once,
+keeps the result as a *template*, and puts the current tensors into it for each snapshot.
 """
 
 from __future__ import annotations
@@ -25,8 +27,10 @@ _SHAPE = attrgetter("shape")
 
 
 class _Source(NamedTuple):
-    """An item without its value, the position of that among the live values, and its range if it is
-    a part of a flat tensor.
+    """One entry of a template: an item without its value, and where to find that value.
+
+    `position` is its index among the live values. `part` is its range, if it is part of a flat
+    tensor.
     """
 
     item: Item
@@ -43,8 +47,8 @@ class OptimizerPieces:
 
     Args:
         optimizers: A view of each optimizer, by its key.
-        arrange: See `TrainingState.arrangement`.
-        extended: See `ModelState`.
+        arrange: Converts this rank's items to their stored form (`TrainingState.arrangement`).
+        extended: False for a run of capture version 1, which leaves out wrapped optimizers.
     """
 
     def __init__(
@@ -95,9 +99,9 @@ class OptimizerPieces:
         return _filled(template, shards)
 
     def _of_flat_tensors(self) -> list[Item]:
-        """DeepSpeed has few tensors, of which each parameter has a range.
+        """Return the items of DeepSpeed's state, where each parameter has a range of a flat tensor.
 
-        The arrangement is remembered too, because it is slow.
+        This template holds arranged items, because `arrange` is slow.
         """
         masters, entries = self._live()
         if set(map(type, entries)) != {dict} or not all(
@@ -142,7 +146,7 @@ def _state_items(optimizers: Mapping[str, OptimizerState]) -> list[Item]:
 def _other_items(optimizers: Mapping[str, OptimizerState], *, extended: bool) -> list[Item]:
     items = []
     if other := {k: found for k, o in optimizers.items() if (found := o.other(extended=extended))}:
-        # Only such state can be resharded.
+        # Only state that is keyed by parameter name can be resharded.
         by_name = not any("own" in found or "shared" in found for found in other.values())
         items += flatten(other, "/optimizer/other", kind="optimizer_state", shards=by_name)
     if own := {
@@ -161,7 +165,9 @@ def _is_flat_or_count(value: Any) -> bool:
 def _structure_of(
     parameters: list[Any], entries: list[dict[Any, Any]], values: list[torch.Tensor]
 ) -> list[Any]:
-    """The lists are flat, because an object per tensor would bring the next full garbage collection
+    """Return a value that stays equal for as long as a template of this state is valid.
+
+    The lists are flat, because an object per tensor would bring the next full garbage collection
     closer.
     """
     return [
@@ -225,7 +231,7 @@ def _template_of_ranges(items: list[Item], entries: list[dict[Any, Any]]) -> lis
 
     A parameter's master precedes its other state.
     """
-    # In float32, those of ZeRO 3 share one storage.
+    # In float32, the masters of ZeRO 3 share one storage.
     masters: dict[int, dict[int, range]] = defaultdict(dict)
     for number, master in enumerate(entry[MASTER] for entry in entries):
         start = master.storage_offset()

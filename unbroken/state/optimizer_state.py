@@ -69,7 +69,10 @@ def members(optimizer: Optimizer) -> dict[str, Optimizer]:
 
 
 class OptimizerState:
-    """A view of one live optimizer.
+    """Reads and restores one live optimizer for `TrainingState`, by parameter name.
+
+    The optimizer and those that it wraps are its *members*. A `path` argument selects a member by
+    its attribute path, and "" is the outer optimizer.
 
     Args:
         key: The optimizer's key in the run, "" if it is the only one.
@@ -105,7 +108,7 @@ class OptimizerState:
         self._names = {id(p): name for name, p in parameters.items()}
         self._members = members(optimizer)
         self._removed = removed or RemovedParameters()
-        self._left: dict[str, torch.Tensor] = {}
+        self._left: dict[str, torch.Tensor] = {}  # parameters that have left the models, by name
         # Parameters of wrapped optimizers only, such as float32 master weights.
         self._private: dict[str, torch.Tensor] = {}
         for path, member in self._members.items():
@@ -309,7 +312,8 @@ class OptimizerState:
         if self.is_partitioned or all(
             _is_contiguous(_state_of(member)) for member in self._members.values()
         ):
-            # The record must be equal on all ranks, and usually no tensor has to be named.
+            # The recorded strides must be equal on all ranks, which partitioned state cannot
+            # ensure. Contiguous state, the usual case, needs none.
             return {}
         return {
             pointer: tensor.stride()
@@ -342,7 +346,10 @@ class OptimizerState:
 
     @cached_property
     def _is_per_rank(self) -> bool:
-        """All ranks must agree, so this holds for the whole optimizer or not at all."""
+        """Whether each rank saves the state separately, because it cannot be resharded.
+
+        All ranks must agree, so this holds for the whole optimizer or not at all.
+        """
         for member in self._members.values():
             for parameter, values in _state_of(member).items():
                 if not (torch.is_tensor(parameter) and isinstance(values, dict) and values):

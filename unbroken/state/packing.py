@@ -1,4 +1,7 @@
-"""Encode plain data, such as a sampler's indices, as one byte string without pickle."""
+"""Encode plain data, such as a sampler's indices, as one byte string without pickle.
+
+The data package and discovery use this where `flatten` would make a piece of every item.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +29,7 @@ def fingerprint_of(value: Any) -> bytes | None:
 
 
 def encode(value: Any) -> bytes | None:
-    """Encode plain data as one byte string, or return None.
-
-    A checkpoint would otherwise store one piece per index.
-    """
+    """Encode plain data as one byte string, or return None for any other value."""
     try:
         return msgspec.msgpack.encode(_pack(value))
     except (TypeError, ValueError, OverflowError, RecursionError):

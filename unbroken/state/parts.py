@@ -33,7 +33,10 @@ class Held(Protocol):
 
 @dataclass
 class Parts:
-    """The user's objects, by key. A single object has the key ""."""
+    """The objects that `TrainingState` saves, by key. A single object has the key "".
+
+    `extras` are further objects that all ranks share, and `rank_extras` differ between ranks.
+    """
 
     models: dict[str, nn.Module]
     optimizers: dict[str, torch.optim.Optimizer]

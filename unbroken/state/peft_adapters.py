@@ -23,13 +23,13 @@ from unbroken.state.rebuild import Pieces
 POINTER = "/peft"
 
 _OF_PEFT = re.compile(r"\.lora_A\.[^.]+\.weight$|(base_model\..*|prompt_encoder)\.default(\.|$)")
-"""Tells PEFT's weights in a checkpoint that lacks the piece."""
+"""Recognizes the names of PEFT's weights in a checkpoint that lacks the piece /peft."""
 
 _RENAMED_TYPES = frozenset(
     {"LORA", "IA3", "LOHA", "LOKR", "OFT", "HRA", "FOURIERFT"}
     | {"LN_TUNING", "PROMPT_TUNING", "PREFIX_TUNING"}
 )
-"""The methods whose adapter file has the model's own tensors. Others compute theirs."""
+"""The PEFT methods whose adapter file only renames the model's tensors. Others compute new ones."""
 
 
 class _Record(Struct, frozen=True, kw_only=True):
@@ -83,7 +83,7 @@ def record(models: Mapping[str, nn.Module]) -> str:
 
 
 def _configs(module: nn.Module) -> dict[str, Any]:
-    """A script may use the same attribute for a dict of its own."""
+    """Return PEFT's configurations, or {}. A script may use the same attribute for other data."""
     configs = vars(module).get("peft_config", vars(module).get("_peft_config"))
     if isinstance(configs, dict) and all(hasattr(one, "peft_type") for one in configs.values()):
         return configs
@@ -201,7 +201,7 @@ def _stored_name(name: str, adapter: str) -> str:
 
 
 def _vocab_size(source: str) -> int | None:
-    """Return that of a base model in a folder or in the hub's cache, or None if it is unknown."""
+    """Return the vocabulary size of a base model in a folder or the hub's cache, or None."""
     with suppress(ImportError, OSError, ValueError, TypeError):
         path = Path(source, "config.json")
         if source and not path.exists():

@@ -1,9 +1,9 @@
 """The stored form of state that differs between ranks on purpose, such as a rank's own experts.
 
-The first rank's value is the logical piece, so exports and new ranks get that one. Every other rank
-keeps its value under the same pointer, as a piece of its own. The recorded piece /per_rank lists
-the logical pieces that a rank shares with the first one. `training.differences.comparison` decides
-what is stored in this way.
+The first rank's value is stored as the logical (shared) piece, so exports and new ranks get that
+value. Every other rank stores its value under the same pointer, as a per-rank piece. The recorded
+piece /per_rank lists the logical pieces that a rank shares with the first rank.
+`training.differences.comparison` decides what is stored in this way.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Names of pieces: JSON Pointers (RFC 6901) whose tokens keep the type of the key they stand for,
-and the same names as Python reads.
+"""Build and parse the names of pieces, which are JSON Pointers (RFC 6901) with typed tokens.
+
+`state["sched"]["fns"][0]` has the pointer /sched/fns/0. Errors show it as `sched.fns[0]` (`spell`).
 
 A token is the key itself for text ("weight"), its index for a list item ("0"), and a typed spelling
 for any other key: "#int:25", "#float:1.5", "#bool:True", "#none", "#bytes:00ff", "#tuple:[...]";
@@ -115,7 +116,7 @@ def token(key: Any) -> str:
 
     Raises TypeError, without a path, for an unsupported key type.
     """
-    # Nearly every key.
+    # Nearly every key needs no escaping.
     if type(key) is str and key.isascii() and not ("#" in key or "~" in key or "/" in key):
         return key
     return _name(key).replace("~", "~0").replace("/", "~1")

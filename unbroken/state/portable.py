@@ -1,4 +1,4 @@
-"""Write a stored state as safetensors with a JSON sidecar, or as one file for
+"""Write the files of `unbroken export`: safetensors with a JSON sidecar, or one file for
 `torch.load(weights_only=True)`.
 
     model.safetensors       weights under the names that `load_state_dict` expects; tied ones under
@@ -491,7 +491,7 @@ class _Split:
         name = ".".join(path).encode(errors="backslashreplace").decode() or "value"
         while name in self.tensors or name == "__metadata__":  # reserved by the format
             name += "_"
-        # The one dtype that the format has not.
+        # safetensors has no complex128.
         stored = torch.view_as_real(value) if value.dtype is torch.complex128 else value
         # store tied weights under both names, so that each can be loaded alone
         self.tensors[name] = (

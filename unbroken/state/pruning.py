@@ -1,5 +1,8 @@
 """Restore the reparametrization of `torch.nn.utils.prune`, which replaces `weight` by
 `weight_orig`, `weight_mask` and a forward hook.
+
+If a script prunes during training, its restart builds an unpruned model. `ModelState.restore` must
+then prune the same modules before it can load their tensors.
 """
 
 from __future__ import annotations

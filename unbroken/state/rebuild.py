@@ -1,4 +1,4 @@
-"""Rebuild state from pieces.
+"""Create new values from stored pieces, the reverse of `flatten`. `restore` fills existing ones.
 
 The pieces are untrusted: sizes, children and nesting depth are all checked.
 """

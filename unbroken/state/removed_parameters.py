@@ -35,13 +35,14 @@ class RemovedParameters:
         self._first_seen: dict[int, tuple[int, torch.Tensor | None]] = {}
 
     def accepts(self, parameter: torch.Tensor) -> bool:
-        """Return True if this parameter of no model is known, and has had no gradient since."""
+        """Return True if this parameter was once in a model, and has had no new gradient since."""
         if id(parameter) not in self.known:
             return False
         if parameter.requires_grad and id(parameter) not in self._watched:
             self._watched.add(id(parameter))
             parameter.register_post_accumulate_grad_hook(self._forget)  # type: ignore[no-untyped-call]
-        # A script may assign gradients. An optimizer may also go on applying the last one.
+        # The hook misses a gradient that the script assigns, so a changed value counts too. The
+        # exception is an optimizer that merely goes on applying the last gradient.
         version, gradient = self._first_seen.setdefault(
             id(parameter), (parameter._version, parameter.grad)
         )

@@ -44,9 +44,9 @@ _WRAPPERS = ("module.", "_orig_mod.")
 _INNER_WRAPPER = re.compile(r"(?:(?<=^)|(?<=\.))(?:module|_orig_mod)\.")
 
 _EXTRAS = ("/extras/", "/rank_extras/")
-"""A restart may leave out the objects below these pointers."""
+"""If an object below these pointers fails to load, the user may let the restart do without it."""
 _TRAINERS_COUNTERS = "/extras/trainer"
-"""Without its step and epoch, a trainer would begin the whole schedule again."""
+"""The one extra that is never skipped: without its step and epoch, a trainer would start over."""
 
 Path = tuple[Any, ...]
 
@@ -137,7 +137,12 @@ def _same_bytes(a: memoryview, b: memoryview) -> bool:
 
 @dataclass(slots=True)
 class _Load:
-    """One load. `compare` collects the differences, and `put` then loads the values."""
+    """One call of `load_into`, in two passes.
+
+    `compare` collects the differences, and notes by pointer what `put` must then do: keep the
+    target (`skipped`), give it the stored form (`resized`), replace its whole content (`whole`), or
+    load its entries one by one (`pairs`).
+    """
 
     builder: Builder
     cast: bool
@@ -156,7 +161,7 @@ class _Load:
     pairs: dict[str, dict[Any, str]] = field(default_factory=dict)
     fields: dict[str, dict[Any, Any]] = field(default_factory=dict)
     views: dict[tensors.View, tuple[str, Path]] = field(default_factory=dict)
-    # A freed tensor's address must not be taken for a tie.
+    # Keeps compared tensors alive. A new tensor at a freed one's address would look tied to it.
     alive: list[Any] = field(default_factory=list)
 
     def compare(self, pointer: str, target: Any, path: Path) -> None:
@@ -489,7 +494,9 @@ class _Load:
             )
 
     def _has_mismatched_parameter(self, pointer: str) -> bool:
-        """The recorded name of a parameter is also the pointer of its value, unless the module was
+        """Return True if a parameter of this optimizer has another shape in the checkpoint.
+
+        The recorded name of a parameter is also the pointer of its value, unless the module was
         wrapped.
         """
         stored = [name for group in self.order[pointer] for name in group if name in self.skipped]
@@ -618,7 +625,7 @@ class _Load:
         Then restore the script's order.
         """
         stored = self.groups.get(pointer, [])
-        # Added during training, usually on unfreezing.
+        # Create the groups that were added during training, usually on unfreezing.
         for i in range(len(optimizer.param_groups), len(stored)):
             parameters = [
                 self.parameters[name].requires_grad_(flag)
@@ -736,7 +743,7 @@ def load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> N
     for number, parameter in zip(saved, live, strict=True):
         for name, value in state.get("state", {}).get(number, {}).items():
             now = optimizer.state.get(parameter, {}).get(name)
-            # torch rebuilds it like any other iterable, which garbles it.
+            # torch rebuilds a string like any other iterable, which garbles it.
             if isinstance(value, str) and isinstance(now, str):
                 optimizer.state[parameter][name] = value
             if (

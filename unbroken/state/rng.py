@@ -1,7 +1,8 @@
-"""Manage the global RNGs.
+"""Save, restore and seed the process's global random generators.
 
-Inside a unit they depend only on (seed, step, unit). Outside, each rank has its own, unaffected
-state (I7).
+A snapshot uses `RngState.read` and `write`. `Run` also seeds the generators for each unit, so that
+the unit's numbers depend only on (seed, step, unit) (I7). Afterwards it puts back the rank's
+*own* state, which the units do not affect.
 
 This covers Python's `random`, NumPy's legacy global state, and torch's default generators for the
 CPU, the run's device and the other GPUs in use. Other generators must be passed in `extras`.

@@ -1,5 +1,7 @@
-"""Select parts of a stored state by name, and reassemble states whose parts were flattened
-separately.
+"""Read some or all of a checkpoint as plain nested values, as `Archive.load` and exports do.
+
+A run flattens parts such as /model/parameters and /model/buffers separately, so no piece describes
+/model. This module creates the dicts for such missing parents.
 """
 
 from __future__ import annotations

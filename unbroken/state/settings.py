@@ -2,7 +2,8 @@
 
 A run records the settings that its script started with. At a restart, a setting that differs from
 that record was edited. One that differs only from the checkpoint was changed by a scheduler or by
-the loop.
+the loop. A restore replaces both by the checkpoint's value, so the user is told of an edit, such as
+a new `lr`, that has no effect.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def branch_flags(wanted: Sequence[Edit], script: Settings) -> list[str]:
         if found is None or not _PLAIN_VALUE.fullmatch(edit.value):
             continue
         owner, key, group, option = found.groups()
-        if option == "initial_lr" and not has_scheduler:  # one that is not saved sets the rate
+        if option == "initial_lr" and not has_scheduler:  # an unsaved scheduler sets the rate
             continue
         if owner == "scheduler":
             name = "/".join(filter(None, ["/scheduler", key, *option.split(".")]))

@@ -47,9 +47,8 @@ _SPECIAL_METHODS = {
 
 
 class _Codec(NamedTuple):
-    """`create` builds a value from its class and fields.
-
-    `fill` updates a mutable value in place.
+    """How one type is stored: `fields` takes a value apart, and `create` builds it from its class
+    and fields. `fill` updates a mutable value in place.
     """
 
     fields: Callable[[Any], Fields]
@@ -133,7 +132,7 @@ def _find_class(name: Any) -> type | None:
 def _codec(kind: type) -> _Codec | None:
     if kind in _BY_TYPE:
         return _BY_TYPE[kind]
-    if hasattr(kind, "__del__"):  # it would run on fields that a file has chosen
+    if hasattr(kind, "__del__"):  # `__del__` would run on fields that come from a file
         return None
     package = kind.__module__.partition(".")[0]
     is_library = package in sys.stdlib_module_names

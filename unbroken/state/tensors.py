@@ -1,6 +1,8 @@
 """Encode tensors as little-endian bytes in logical order, and torch's dtypes, devices and sizes by
 name.
 
+*Logical order* is row-major order, whatever the tensor's strides are.
+
 A tensor keeps its dtype, shape and bits, including NaN payloads, -0.0 and denormals. Strides,
 device, requires_grad and being a Parameter belong to the object that holds it, and are not stored
 here.
@@ -223,9 +225,9 @@ def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
 
 
 class Placed(np.ndarray[Any, Any]):
-    """Stands for stored bytes that are in `tensor` already.
+    """A buffer that tells a restore that a piece's values are already in the live `tensor`.
 
-    `read` and `fill` use that tensor, and never read the buffer.
+    `read` and `fill` use that tensor and never read the buffer, which saves a copy of the weights.
     """
 
     tensor: torch.Tensor
@@ -297,7 +299,7 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
     """Put stored values into a tensor of this shape, in place, converting them where its dtype is
     another.
 
-    Checked by the caller.
+    The caller must have validated `data` with `check`.
 
     The bytes are copied once, without a temporary in host memory.
     """

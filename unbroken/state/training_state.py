@@ -1,19 +1,15 @@
 """Capture and restore the whole state of a training process as named pieces.
 
-    /model/parameters  /model/buffers  /model/modes  /model/frozen        restored, logical
-        framework
-    /optimizer/groups  /optimizer/state  /scheduler  /scaler  /extras     restored, logical
-        framework
-    /held                                                                 restored, logical
-        framework
-    /data  /counters                                                      restored, logical
-        scheduling
-    /rng  /loader  /caches  /rank_extras  /rank_held                      restored, per rank
-        framework, scheduling
-    /model/structure  /environment                                        compared
-        framework, hardware
-    /hardware  /topology  /layout  /options  /naming                      recorded
-        hardware, scheduling
+    Pointers                                            At a resume          `Piece.layer`
+    /model/{parameters,buffers,modes,frozen}            restored, logical    framework
+    /optimizer/{groups,state}  /scheduler  /scaler      restored, logical    framework
+    /extras  /held                                      restored, logical    framework
+    /data  /counters                                    restored, logical    scheduling
+    /rng  /loader  /caches  /rank_extras  /rank_held    restored, per rank   framework, scheduling
+    /model/structure  /environment                      compared             framework, hardware
+    /hardware  /topology  /layout  /options  /naming    only recorded        hardware, scheduling
+
+A *logical* piece belongs to the state that all ranks share.
 
 Optimizer state is keyed by parameter name, so that it survives another order within a group. Where
 there is one model (optimizer, scheduler) its key is left out of the pointers. Pipeline stages add a
@@ -72,7 +68,7 @@ LOOP_POINTERS = (
     *("/scheduler", "/scaler", "/extras", "/rank_extras", HELD, RANK_HELD),
     *("/data", "/counters", "/loader", "/rng"),
 )
-"""How the pointers of `TrainingState.loop_items` begin."""
+"""The prefixes of the pointers that `TrainingState.loop_items` returns."""
 
 
 def _load(scheduler: Any, pieces: Pieces, pointer: str) -> None:
@@ -80,7 +76,10 @@ def _load(scheduler: Any, pieces: Pieces, pointer: str) -> None:
 
 
 class TrainingState:
-    """The live objects of a run. Holds references, never copies.
+    """The live objects of one rank: its models, optimizers, schedulers and extras.
+
+    `collect` lists their pieces for a snapshot, and `restore` loads a checkpoint into them. This
+    class holds references to the objects, never copies.
 
     Attributes:
         notes: What the user should be told at start-up.
@@ -158,8 +157,8 @@ class TrainingState:
     ) -> list[Item]:
         """Return all restored pieces.
 
-        `loader` is this rank's own. Raises TypeError with the path of a value that cannot be
-        stored.
+        `position` is the shared data position, and `loader` the state of this rank's loader. Raises
+        TypeError with the path of a value that cannot be stored.
         """
         if self._unreadable is not None:
             raise self._unreadable
@@ -206,9 +205,10 @@ class TrainingState:
     def arrangement(
         self, optimizers: Mapping[str, OptimizerState]
     ) -> Callable[[list[Item]], list[Item]]:
-        """Return a function that describes local items as a checkpoint does.
+        """Return a function that converts this rank's items to the form that a checkpoint has.
 
-        That function does not read the models.
+        It drops optimizer state that other ranks hold, marks flattened ranges as shards, and adds
+        the prefix of pipeline stages. It does not read the models.
         """
         if self.is_staged:
             self._elsewhere = self._held_elsewhere()
@@ -378,7 +378,7 @@ class TrainingState:
         sharded.reshard(parts.models)
         self.models.extended = origin.capture > 1
         vacant = {} if own_streams else _vacant(pieces, parts.extras, "/extras")
-        if vacant:  # this new rank builds other extras than the first one, whose checkpoint it gets
+        if vacant:  # a new rank gets the first rank's checkpoint, but builds different extras
             origin = msgspec.structs.replace(
                 origin, layouts=origin.layouts | _of_extras(self._script.layouts)
             )
@@ -665,8 +665,9 @@ def _objects_below(pieces: Pieces, top: str) -> list[str]:
 def _vacant(
     pieces: Pieces, entries: dict[Any, Any], top: str
 ) -> dict[str, tuple[dict[Any, Any], Any]]:
-    """Find the entries that are None or absent where the checkpoint has an object, which cannot be
-    built. Returns dicts and keys.
+    """Find the entries that are None or absent where the checkpoint has an object.
+
+    A restore cannot create such an object. Returns each entry's dict and key, by its pointer.
     """
     if top not in pieces or pieces[top][0].dtype != DICTS[dict]:
         return {}

@@ -1,4 +1,4 @@
-"""Any nested state into pieces and back.
+"""Convert any nested state to pieces and back. This module lists how each type is stored.
 
     flatten(state) -> [Item]
     write_item(item, buffer)

@@ -1,8 +1,7 @@
-"""Save sharded optimizer state that has no place in a whole tensor, such as quantized or factored
-moments.
+"""Save sharded optimizer state that cannot be resharded, such as quantized or factored moments.
 
-Each rank keeps its own part under /rank_optimizer, together with the boxes of its parameters. It
-can be restored only into those boxes.
+Such a shard is no box of a whole tensor. Each rank therefore stores it under /rank_optimizer, with
+the boxes of its parameters. It can be restored only on a rank that has the same boxes.
 """
 
 from __future__ import annotations
@@ -42,9 +41,10 @@ def is_portable(parameter: torch.Tensor, value: Any) -> bool:
 
 
 def is_quantized_on_any_rank(optimizer: Any, parameter: Any) -> bool:
-    """Apply the rule of torchao's low-bit optimizers to every shard.
+    """Return True if a low-bit optimizer of torchao quantizes this parameter's state on any rank.
 
-    If shards are uneven, some ranks see no quantized state.
+    torchao decides by the size of each shard, so with uneven shards some ranks see no quantized
+    state.
     """
     if not (hasattr(optimizer, "_subclass_zeros") and sharded.is_distributed(parameter)):
         return False

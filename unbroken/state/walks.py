@@ -1,5 +1,7 @@
-"""Walk the modules of a model once per snapshot or start, although many parts of the state are
-derived from them.
+"""Cache the walks over a model's modules for the length of one snapshot or start.
+
+The weights, buffers, modes and optimizer names all need the list of modules. Inside an `unchanging`
+block, a function that is decorated with `walked_once` computes such a list only once.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ def unchanging() -> Iterator[None]:
 
 @contextmanager
 def changing() -> Iterator[None]:
-    """Take back that promise for this block, and forget what has been walked before it."""
+    """Suspend the promise of `unchanging` for this block, and drop the cached walks."""
     if (outer := _results.get()) is not None:
         outer.clear()
     token = _results.set(None)

@@ -1,5 +1,7 @@
 """Tell which of thousands of dicts and objects have been written, without visiting them.
 
+Snapshots use this to skip the modules and the script's objects that have not changed.
+
 Up to Python 3.12, each write to a dict changes its version tag (PEP 509). One gather reads all
 tags, in a twentieth of the time that a comparison of the contents takes. Python has no call for
 that, so a self-test first shows that every kind of write is seen.
@@ -42,7 +44,7 @@ class WriteWatch:
         self._holders = list(holders)
         self._dicts: list[Any] = [None] * len(holders)
         self._unwatched: set[int] = set()
-        # For each holder, those of its dict's tag and of its pointer to that dict.
+        # For each holder, the addresses of its dict's version tag and of its pointer to that dict.
         self._addresses = np.full((len(holders), 2), _NOWHERE, np.int64)
         for position in range(len(holders)):
             self._locate(position)

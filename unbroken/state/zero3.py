@@ -1,6 +1,7 @@
-"""The parameters of ZeRO 3, whose values are in `ds_tensor`.
+"""Reach this rank's share of a parameter that DeepSpeed's ZeRO 3 has partitioned.
 
-The parameter itself is empty, or a temporary gathered copy.
+The share is in the attribute `ds_tensor`. The parameter itself is empty, or a temporary gathered
+copy, so a snapshot must read `shard_of(parameter)` instead.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from torch import nn
 from unbroken.core.tensors.boxes import Box
 
 _shards: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
-"""By the id of their parameter.
+"""The results of `shard_of`, by the id of their parameter.
 
 Weak, because a shard would keep memory alive that the engine has offloaded.
 """

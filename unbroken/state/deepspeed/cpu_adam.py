@@ -1,8 +1,8 @@
 """Restore the state that DeepSpeedCPUAdam keeps in its C++ kernel, and that DeepSpeed's own
 checkpoints lose.
 
-The kernel keeps beta**step as a running float32 product. After a jump in the step it calls pow(),
-which rounds differently.
+The kernel keeps beta**step as a running float32 product. If the step count jumps, as at a resume,
+the kernel calls pow() instead, which rounds differently, so the resume would not be bit-identical.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ def replay_bias_correction(wrapper: Any, initial_betas: Sequence[Any]) -> None:
         return
     stepped = [partition for partition in layout(wrapper) if optimizer.state.get(partition.master)]
     last = max((int(optimizer.state[partition.master]["step"]) for partition in stepped), default=0)
-    # A scheduler that changes the betas makes the kernel call pow() at every step. After a replay
-    # with the initial ones, it still does.
+    # A scheduler that changes the betas makes the kernel call pow() at every step. Replaying with
+    # the initial betas preserves that behaviour.
     betas = [initial_betas[partition.group] for partition in stepped]
     dummies = [torch.zeros(1, dtype=torch.float32, device="cpu") for _ in range(4)]
     for step in range(last + 1):  # step 0 resets the product

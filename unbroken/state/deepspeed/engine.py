@@ -1,5 +1,7 @@
-"""One DeepSpeed engine: its partitions, its counters and loss scale, and what a restore must
-refresh.
+"""Implement `Engine` for DeepSpeed, so that `TrainingState` can save and restore ZeRO's shards.
+
+This module handles the counters, the loss scale and what DeepSpeed derives from restored tensors.
+`optimizer` handles the masters and moments.
 """
 
 from __future__ import annotations
@@ -161,8 +163,8 @@ class DeepSpeedView(Engine):
         engine = self._engine
         for name in _COUNTERS:
             setattr(engine, name, saved[name])
-        # It decides which micro-batch ends an update, and the accumulation may have changed since
-        # the save.
+        # `micro_steps` decides which micro-batch ends an update. It is computed instead of stored,
+        # because the number of accumulation steps may have changed since the save.
         engine.micro_steps = engine.global_steps * engine.gradient_accumulation_steps()
         for name, value in saved["loss_scale"].items():
             setattr(self._loss_scaler(), name, value)
@@ -196,9 +198,9 @@ class DeepSpeedView(Engine):
         )
 
     def _link_moments(self, optimizer: Optimizer) -> None:
-        """Point `safe_get_full_optimizer_state` at the restored moments.
+        """Point DeepSpeed's `safe_get_full_optimizer_state` at the restored moments.
 
-        Without any, the first update does it.
+        If there are no moments yet, DeepSpeed links them itself at the first update.
         """
         if hasattr(self._wrapper, "_hp_optimizer_states_linked"):
             self._wrapper._hp_optimizer_states_linked = False

@@ -20,13 +20,13 @@ from unbroken.state.rebuild import Builder, Pieces, rebuild
 
 
 class PartitionedOptimizerState(OptimizerState):
-    """The optimizer of an engine that has partitions.
+    """The view of a DeepSpeed optimizer that updates flat master tensors (see `partitions`).
 
     Every rank lists every parameter, with an empty range if it holds none of it.
 
     Moments that are not element-wise, such as the block scales of an 8-bit optimizer, cannot be
-    attributed to parameters. Each rank then saves all its moments as its own state, and the run
-    keeps its world size.
+    attributed to parameters. Each rank then saves all its moments as per-rank pieces, and the run
+    must keep its world size.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class PartitionedOptimizerState(OptimizerState):
         return dict(sorted(found.items()))
 
     def other(self, *, extended: bool) -> dict[str, Any]:
-        """Return what a restart cannot change."""
+        """Return the settings that a restart must keep, which `check` compares."""
         if self._is_elementwise():
             return {"deepspeed": self._layout()}
         return {"deepspeed": self._layout() | {"ranks": dist.get_world_size()}, "per_rank": True}
@@ -124,9 +124,9 @@ class PartitionedOptimizerState(OptimizerState):
             )
 
     def restore(self, pieces: Pieces, order: list[list[str]]) -> None:
-        """Fill the engine's own tensors.
+        """Load the masters and moments into the engine's existing tensors.
 
-        They may be pinned, and there may be no room for a second copy.
+        Those tensors may be pinned, and there may be no room for a second copy.
         """
         self.restore_options(pieces)
         builder = Builder(pieces)
@@ -220,7 +220,7 @@ class PartitionedOptimizerState(OptimizerState):
         """
         if any(one.state for path, one in self._all().items() if path):
             return False
-        # The size of its momentum differs between ranks.
+        # The size of Muon's momentum differs between ranks.
         if any(group.get("use_muon") for group in self._optimizer.param_groups):
             return False
         masters = {id(partition.master) for partition in self._engine.partitions}

@@ -1,4 +1,9 @@
-"""Find each parameter in the flat master tensors that DeepSpeed gives to the torch optimizer."""
+"""Find each parameter in the flat master tensors that DeepSpeed gives to the torch optimizer.
+
+ZeRO 2, for example, concatenates a group's parameters and gives each rank an equal *partition*.
+With parameters of 6 and 4 elements on two ranks, rank 1 has two *segments*: the last element of the
+first parameter, and all of the second. Alignment may add padding.
+"""
 
 from __future__ import annotations
 
@@ -154,7 +159,7 @@ LAYOUTS: dict[str, Callable[[Any], Iterator[Partition]]] = {
     "FP16_Optimizer": _stage_0_fused,
     "FP16_UnfusedOptimizer": _stage_0_unfused,
 }
-"""By the exact class of `engine.optimizer`.
+"""The function that finds the partitions, by the exact class name of `engine.optimizer`.
 
-Its subclasses, such as ZenFlow's, keep further state and update it in the background.
+Subclasses, such as ZenFlow's, do not match: they keep further state, updated in the background.
 """

@@ -1,4 +1,8 @@
-"""Find the state of a script that nobody has registered, for every entry point.
+"""Find and save the state that a script has not registered, such as a callback's `best_loss`.
+
+When training begins, a walk gives each reachable object a *path*, such as `trainer.callbacks[0]`.
+An object's *entries* are its attributes or dict items, and a *holder* is an object whose entries or
+items can change. The *set-up* is what the script runs before its first step.
 
     kinds      the table of types                       origins    whose code a class or function is
     entries    reads and writes what an object holds    clocks     recognizes timers

@@ -6,8 +6,9 @@ It leaves those to the audit, which has no limit:
     records = [{"id": index, "seen": 0} for index in range(2000)]
     records[13]["seen"] += 1
 
-The snapshot then has the new entries of member 13 of "records". A restart puts them into its own
-member 13, so all other references to that record stay valid.
+The audit numbers such objects, which are its *members*. The snapshot then has the new entries of
+member 13 of "records". A restart puts them into the member 13 that its script has built, so all
+other references to that record stay valid.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from unbroken.state.discovery.deep_watch import DeepWatch
 
 
 class Audit:
-    """The objects that a graph has not named, each by its *place*: a path and a number.
+    """Watches the objects that a graph has not named. The *place* of each is a path and a number.
 
     Args:
         roots: The values that the walk has left out, by the path of what holds them.
         named: The ids of the objects that are saved in another way.
 
     Attributes:
-        watches: By that path.
+        watches: The `DeepWatch` of each path in `roots` that has members.
     """
 
     def __init__(self, roots: Mapping[str, list[Any]], named: Iterable[int] = ()) -> None:
@@ -55,10 +56,10 @@ class Audit:
         return self._paths[root], int(number - self._starts[root])
 
     def scan(self, free_s: float, is_left_out: Callable[[str], bool]) -> list[str]:
-        """Look for changes. Returns the paths that were not searched.
+        """Look for changed members, and return the paths that were not searched.
 
-        What has never changed, and takes longer to search than `free_s`, is probably a data set.
-        It is searched only now and then.
+        A path that has never changed, and takes longer than `free_s` seconds to search, is probably
+        a data set. It is searched only now and then.
         """
         unsearched = []
         for path, watch in self.watches.items():

@@ -1,4 +1,7 @@
-"""Encode the members that an `Audit` has found changed, and put their contents back."""
+"""Save the objects that an `Audit` has found changed, and restore their contents at a restart.
+
+A snapshot holds the changes as one byte string. `audit` has an example.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,11 @@ from unbroken.state.discovery.graph import ObjectGraph
 from unbroken.state.discovery.kinds import Kind, kind_of
 
 SNAPSHOT_S = 0.25
-"""A snapshot searches all that takes at most so long, which is about two million small objects."""
+"""A snapshot searches each path whose scan takes at most this long: about two million objects."""
 
 
 class _Changes(msgspec.Struct, omit_defaults=True):
-    """The field names are stored.
+    """The stored form of the changes. Its field names are part of the format.
 
     Attributes:
         contents: By path, the number and the content of each changed member.
@@ -48,7 +51,7 @@ class _InlineEncoder(Encoder):
 def audited_changes(
     graph: ObjectGraph, is_left_out: Callable[[str], bool], free_s: float = SNAPSHOT_S
 ) -> bytes:
-    """Scan, and return a copy of all that has changed, or b"". See `Audit.scan`."""
+    """Return the encoded contents of all changed members, or b"". `Audit.scan` uses `free_s`."""
     if not graph.audit.watches:
         return b""
     changes = _Changes(doubtful=graph.audit.scan(free_s, is_left_out))
@@ -90,7 +93,8 @@ def restore_audited(
         except Missing:
             outcome.lost.append(path)
 
-    # Code that the restart has run again may have written what the snapshot has as it was at first.
+    # Code that the restart has run again may have changed a member that was unchanged at the
+    # snapshot. The snapshot has no content to put back into that member.
     graph.audit.scan(SNAPSHOT_S, is_left_out)
     for path, watch in graph.audit.watches.items():
         if len(watch.written) > len(changes.contents.get(path, ())):

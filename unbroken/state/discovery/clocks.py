@@ -1,4 +1,4 @@
-"""Recognize the readings of a clock, such as the start time of a step. They belong to the process.
+"""Recognize variables such as `t0 = time.time()`, which a restore gives a new clock reading.
 
 A restored start time would count the downtime against a time limit, and `time.monotonic` has
 another origin on another node. Names say little (`t0`, `last`), so a reading is recognized by its
@@ -27,7 +27,7 @@ class Timers:
     def __init__(self) -> None:
         self._began = {name: read() for name, read in CLOCKS.items()}
         self._others: set[str] = set()
-        """The paths that have held another number.
+        """The paths that have held a number that was no clock reading, and so are never timers.
 
         A growing sum may pass through the range of a clock.
         """
@@ -48,9 +48,10 @@ class Timers:
 
 
 def _has_resolution_of(clock: str, value: Any) -> bool:
-    """A machine's uptime can be as small as a loss.
+    """Return True if a value in the clock's range also has the digits of a real reading.
 
-    But it is whole nanoseconds, and unlike a sum of float32 values it uses all bits.
+    `time.monotonic` is the machine's uptime, which can be as small as a loss. But a reading is
+    whole nanoseconds, and unlike a sum of float32 values it uses all bits of the mantissa.
     """
     if clock == "time":
         return not value.is_integer()

@@ -1,4 +1,8 @@
-"""Compare a restored value with its snapshot, by the nodes that `encoder` makes of both."""
+"""Check that a restore has given a value its saved content.
+
+The caller encodes the restored value again, and compares the new nodes with the snapshot's.
+`encoder` explains the nodes.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,10 @@ _NOT_BY_VALUE = ("again", "audited", "clock", "cursor", "first", "keep", "known"
 
 
 def checking() -> AbstractContextManager[None]:
-    """Guard a comparison. The objects are arbitrary, and the restore itself has succeeded (I23)."""
+    """Keep an error in a comparison from ending the job (I23).
+
+    The script's objects may raise anything, and the restore itself has already succeeded.
+    """
     return OptionalPart("the check of the restored values").guard()
 
 
@@ -31,7 +38,7 @@ class Comparison:
         self._now = now
 
     def is_equal(self, saved: Any, now: Any) -> bool:
-        """Compare two values."""
+        """Compare the nodes of two values. A reference into the process counts as equal."""
         if _is_reference(saved) or _is_reference(now):
             return True
         match saved, now:

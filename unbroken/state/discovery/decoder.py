@@ -1,4 +1,4 @@
-"""Create the values that `encoder` has described.
+"""Turn the nodes that `encoder` has saved back into values, in the restarted script.
 
 No code that a snapshot names is imported or called.
 """
@@ -39,7 +39,10 @@ from unbroken.state.generators import BY_NAME, KINDS
 
 
 class Missing(Exception):
-    """This process has no counterpart of a saved value."""
+    """The restarted script has no counterpart of a saved value, and the decoder cannot create one.
+
+    `is_harmless` is True if the loss needs no report, as for a logger or a progress bar.
+    """
 
     def __init__(self, *, is_harmless: bool = False) -> None:
         self.is_harmless = is_harmless
@@ -49,8 +52,8 @@ class Decoder:
     """Decodes the nodes of one `Encoder`, in their order.
 
     Each method takes `live`, the value that the restarted script has in that place, or `ABSENT`. It
-    supplies what no snapshot holds, such as a function or a local class. If repeated code has
-    created it, it is filled in place, because others may refer to it.
+    supplies what no snapshot holds, such as a function or a local class. If code that the restart
+    has run again has created `live`, it is filled in place, because other objects may refer to it.
 
     Attributes:
         has_container_attributes: False for a snapshot that lacks
@@ -91,14 +94,15 @@ class Decoder:
                 return self._built[number]
             case ["again", -1] if live is not ABSENT:
                 return live
-            case ["again", -1]:  # it is reported where it appears first
+            case ["again", -1]:  # an unsavable object, which is reported where it appears first
                 raise Missing(is_harmless=True)
             case ["keep", name, is_harmless]:
                 if name_of(type(live)) != name:
                     raise Missing(is_harmless=is_harmless)
                 return live
             case ["clock", name]:
-                # The set-up's own reading is too old for `Timers`, and would be saved as a number.
+                # Read the clock anew. The reading in `live` predates `Timers`, so the next snapshot
+                # would save it as an ordinary number.
                 return CLOCKS[name]()
             case ["task", progress, arguments]:
                 return self._task(self.graph.objects.get(progress), arguments, live)

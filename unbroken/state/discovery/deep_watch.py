@@ -28,7 +28,7 @@ from unbroken.state.discovery.kinds import Kind, kind_of, kind_of_class
 from unbroken.state.generators import KINDS
 
 SCAN_SHARE = 0.002
-"""The share of the time for the scans that can be put off."""
+"""The share of the elapsed time that may go to scans that are too slow for every snapshot."""
 
 MAX_HASHED_BYTES = 1 << 30
 """A larger tensor is watched by its version counter alone, and a larger array not at all."""
@@ -55,7 +55,7 @@ class _Reader(NamedTuple):
 
 
 class _Block:
-    """Some members that are read alike, and what they held at first."""
+    """Up to `_BLOCK_MEMBERS` members with the same reader, and their initial contents."""
 
     def __init__(self, reader: _Reader, members: list[Any], numbers: Sequence[int]) -> None:
         self.reader = reader
@@ -95,7 +95,7 @@ class DeepWatch:
 
     Attributes:
         members: The objects that can change. An instance is a member, and so is its `__dict__`.
-        written: The places in `members` of those that have changed, as of the last `scan`.
+        written: The indices in `members` of the objects that have changed, as of the last `scan`.
     """
 
     def __init__(self, values: list[Any], seen: set[int]) -> None:
@@ -121,7 +121,7 @@ class DeepWatch:
         self._cost_s = self._scanned_s - began_s
 
     def _add_level(self, values: list[Any], seen: set[int]) -> list[Any]:
-        """Take the values that are new, and return what they hold."""
+        """Make members of the values not yet `seen`, and return their contents: the next level."""
         classes = list(map(type, values))
         readers = {cls: reader for cls in set(classes) if (reader := _reader_of(cls))}
         groups: dict[_Reader, list[Any]] = defaultdict(list)

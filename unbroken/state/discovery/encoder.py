@@ -2,7 +2,9 @@
 tensors.
 
 A scalar stands for itself. Any other value is a *node*: a list whose first item is its kind.
-`decoder` reads them.
+For example, `["known", path]` refers to an object that a restarted script builds itself, and
+`["new", 3, ...]` holds one that training has created. `["again", 3]` is a second reference to that
+object. `decoder` reads the nodes.
 """
 
 from __future__ import annotations
@@ -43,14 +45,14 @@ from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS, are_plain, has_surrogates
 
 MAX_DEPTH = 64
-"""Of the objects that training has created. Each level takes ten of Python's 1,000 frames."""
+"""The deepest nesting of new objects that is saved. A level takes ten of Python's 1,000 frames."""
 
 MIN_STACKED = 16
 """A list of at least this many scalar tensors, such as losses, is saved as one tensor."""
 
 
 class Encoder:
-    """Encodes the values of one moment. Tensors are referenced, not copied.
+    """Encodes the values of one snapshot as nodes. Tensors are referenced, not copied.
 
     Attributes:
         tensors: What the nodes refer to by number.
@@ -194,7 +196,7 @@ class Encoder:
         return ["keep", name_of(type(value)), is_harmless]
 
     def add_tensor(self, path: str, tensor: torch.Tensor) -> int:
-        # Those have no version counter.
+        # An inference tensor is cloned because it has no version counter.
         self.tensors.append(tensor.clone() if tensor.is_inference() else tensor)
         self.tensor_paths.append(path)
         return len(self.tensors) - 1
@@ -257,14 +259,17 @@ class Encoder:
         return issubclass(cls, BaseException) or origins.belongs_to_process(cls)
 
     def _wraps_handle(self, value: Any) -> bool:
-        """The script's own objects may have training state beside the handle."""
+        """Return True for a third-party object with a pid or descriptor, such as `psutil.Process`.
+
+        The script's objects do not count, because they may have training state beside the handle.
+        """
         cls: Any = type(value)
         is_of_package = not (self.graph.is_from_project(cls) or origins.is_library_class(cls))
         return is_of_package and holds_handle(value)
 
 
 def state_of(value: Any) -> bytes | None:
-    """Return the state of one of `ObjectGraph.with_state`.
+    """Return a generator's state, a buffer's bytes or a file's position (None once closed).
 
     Raises OSError for a text file whose lines the script iterates over.
     """
@@ -293,7 +298,11 @@ def _is_exhausted(iterator: Any) -> bool:
 
 
 def _known(path: str, value: Any) -> list[Any]:
-    """A constant has the path of its first use, which a restart's set-up may not repeat."""
+    """Return the node that refers to an object of the graph.
+
+    The node of a constant also has its value. A constant's path is that of its first use, which a
+    restart's set-up may not repeat.
+    """
     constant = value if type(value) is str else _immutable(value)
     return ["known", path] if constant is None else ["known", path, constant]
 

@@ -1,5 +1,6 @@
-"""Read and write the entries of containers, objects, classes, closures and modules in one way.
+"""Read and write the *entries* of any object: a dict's items, or anything else's attributes.
 
+Discovery treats containers, instances, classes, closures and modules alike through these functions.
 No property runs, and no method of a container's subclass: its `__setitem__` may expect another
 value than it stores, and its `__iter__` may shuffle.
 """
@@ -50,7 +51,7 @@ class Contents:
             held.clear()
 
     def _read(self) -> Iterator[Any]:
-        # A script may assign another one.
+        # Each `__dict__` is compared too, because a script may replace it.
         dicts = map(object.__getattribute__, self._instances, repeat("__dict__"))
         slots = [(*(read(holder) or {}).values(), holder) for holder in self._slotted]
         return chain(dicts, *self._filled, *slots)
@@ -83,7 +84,7 @@ def items_of(sequence: Any) -> list[Any]:
 
 
 def base_of(container: Any) -> Any:
-    """Return the class from Python's library that holds a container's content."""
+    """Return the base class that holds a container's content, such as `dict` for a `Counter`."""
     cls: Any = type(container)
     return base_of_class(cls)
 
@@ -130,7 +131,10 @@ def assign(holder: Any, live: Mapping[Any, Any], wanted: Mapping[Any, Any]) -> N
 
 
 def begins_with(wanted: Mapping[Any, Any], live: Mapping[Any, Any]) -> bool:
-    """Compare the order of the keys. They may be tensors, for which `==` gives no bool."""
+    """Return True if the keys of `live` are the first keys of `wanted`, in the same order.
+
+    The keys may be tensors, for which `==` gives no bool.
+    """
     return len(live) <= len(wanted) and all(map(is_same, live, wanted))
 
 

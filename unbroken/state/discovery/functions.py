@@ -1,7 +1,7 @@
 """Name a function that training has made, such as the `lambda` of a derived metric, and make it
 again from the code that the restarted script has loaded.
 
-Only a function without a closure or defaults is nothing but its code.
+This works only for a function without a closure or defaults, because its code is all its state.
 """
 
 from __future__ import annotations

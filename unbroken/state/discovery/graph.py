@@ -1,7 +1,7 @@
-"""The walker.
+"""Name the objects that exist when training begins, and later find those that have changed.
 
-It names the objects that exist when training begins, and later finds those whose contents have
-changed.
+An object's name is its path from a root, such as `trainer.callbacks[0]`. A restarted script builds
+the same objects under the same paths, so a snapshot needs only the changes.
 
 Walking again at every step would cost several microseconds for each attribute. Each mutable object
 therefore keeps a shallow copy of its contents, which a pass in C compares by identity where
@@ -56,7 +56,9 @@ class Holder(NamedTuple):
 class ObjectGraph:
     """The objects below some roots, by path.
 
-    A subclass adds the roots, and narrows the walk through `entries_of`, `links` and `visit`.
+    Call `add` for each root, then `walk` and `watch`. From then on, `written` lists the changed
+    holders. A subclass narrows the walk through `entries_of`, `links` and `visit`. A path that
+    begins with ":" names an object that is only registered, and not looked into.
 
     Attributes:
         with_state: The generators, input files and buffers, whose state is not in entries.
@@ -87,7 +89,8 @@ class ObjectGraph:
         self._blocks: list[tuple[list[str], entries.Contents]] | None = None
         self._watch = WriteWatch([])
         self._num_watched = 0
-        self._places: dict[str, int] = {}  # in the blocks, and for the first ones in the watch
+        # Each holder's index in `_blocks`. The watched ones come first, and `_watch` uses it too.
+        self._places: dict[str, int] = {}
         self._written: set[str] = set()
         self._positions: dict[str, int] = {}
         self.register("torch.default_generator", torch.default_generator)
@@ -211,7 +214,7 @@ class ObjectGraph:
         return path + label_of(key, position) if kind_of(holder) is Kind.DICT else f"{path}.{key}"
 
     def _visit_items(self, path: str, value: Any) -> None:
-        # That of a set differs between processes.
+        # A set's items get no paths, because their order differs between processes.
         has_order = not isinstance(value, set | frozenset)
         if has_order and self._is_explored(path, items := entries.items_of(value)):
             for number, item in enumerate(items):
@@ -275,7 +278,7 @@ class ObjectGraph:
             for path, (value, _) in self.holders.items()
             if can_watch(value) and not entries.has_slots(value)
         }
-        # The others are compared each time, so they get blocks of their own.
+        # `written` compares the unwatched holders at every call, so they go into the last blocks.
         paths = [*watched, *(path for path in self.holders if path not in watched)]
         self._places = {path: place for place, path in enumerate(paths)}
         self._watch = WriteWatch(list(watched.values()))
@@ -369,7 +372,10 @@ class ObjectGraph:
 
 
 def label_of(key: Any, position: int) -> str:
-    """Return the part of a path for a dict's entry. The text of another key may hold an address."""
+    """Return the part of a path for a dict's entry, such as `['loss']`.
+
+    A key that is no scalar is named by its position, because its repr may hold a memory address.
+    """
     return f"[{key!r}]" if type(key) in SCALARS else f"[#{position}]"
 
 
@@ -386,8 +392,10 @@ def _is_input_file(file: Any) -> bool:
 
 
 def _is_unsavable(kind: Kind, value: Any) -> bool:
-    """Return True for what the script can both write and read, and what lies outside
-    its objects.
+    """Return True for a value whose state a snapshot cannot hold.
+
+    Examples are a file that is both read and written, a writable memory map, a queue and an
+    iterator.
     """
     if kind is Kind.FILE:
         return (

@@ -1,6 +1,7 @@
 """Recognize process ids and file descriptors, which mean nothing after a restart.
 
-Both are small integers, as counters are, so the name and the value must agree.
+Both are small integers, as counters are. So a value counts only if its name ends like `pid` or `fd`
+and it really is a process of this job or an open descriptor.
 """
 
 from __future__ import annotations

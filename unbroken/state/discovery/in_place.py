@@ -1,5 +1,8 @@
 """Save the whole content of an object that the walker does not look into, and restore it into the
 object that the restarted script has built.
+
+`training.own_loops.named_state` uses this for the states of DDP's communication hooks, and for the
+values that the user names in the option `variables`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The table of types.
+"""Classify each value that discovery meets as a `Kind`, which decides how it is saved.
 
 The walker, the encoder and the decoder all classify a value here, so they cannot disagree.
 """
@@ -118,7 +118,7 @@ _TABLE: dict[Kind, Callable[[Any], bool]] = {
         functools.partial,
     ),
 }
-"""The first row that matches counts."""
+"""The test for each kind. A class gets the first kind that matches, or else `Kind.OBJECT`."""
 
 
 def kind_of(value: Any) -> Kind:

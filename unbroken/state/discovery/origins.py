@@ -1,5 +1,8 @@
-"""Tell the script's own classes, functions and attributes from those of libraries, which adapters
-save or which belong to a process.
+"""Decide from where a class or function is defined whether discovery looks into it.
+
+The script's objects may hold unregistered state, as a callback's counter does. A library's objects
+mostly do not: an adapter saves them (a trainer), or they belong to the process (a logger). The
+*project* is the script and every module that is not installed.
 """
 
 from __future__ import annotations
@@ -143,7 +146,7 @@ def is_library_class(kind: Any, libraries: frozenset[str] = LIBRARIES) -> bool:
 def library_attributes(kind: type, libraries: frozenset[str] = LIBRARIES) -> frozenset[str]:
     """Return the attributes that the library classes among `kind` and its bases assign.
 
-    Their code tells, for any version.
+    The names are read from their bytecode, so this works for any version of a library.
     """
     bases = (
         base
@@ -221,7 +224,10 @@ def _assigned_by_function(function: FunctionType) -> set[str]:
 
 
 def _stored_names(code: CodeType) -> set[str]:
-    """Read the bytes directly, because `dis` takes 0.1 s for a Trainer."""
+    """Return the attributes that some code assigns.
+
+    The bytecode is read directly, because `dis` takes 0.1 s for a Trainer.
+    """
     names, high = set(), 0
     raw = code.co_code
     for operation, argument in zip(raw[::2], raw[1::2], strict=True):

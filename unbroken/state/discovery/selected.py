@@ -1,4 +1,7 @@
-"""The option `variables`, which overrides what the discovery saves."""
+"""Parse the option `variables`, with which the user overrides what discovery saves.
+
+"trainer.pool,-monitor" saves `trainer.pool`, and leaves `monitor` as the restarted script makes it.
+"""
 
 from __future__ import annotations
 

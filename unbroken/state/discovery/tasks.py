@@ -1,8 +1,8 @@
-"""The tasks of rich's progress bars, whose handles are plain integers.
+"""Make the tasks of rich's progress bars restorable.
 
-A restarted script has a new `Progress`, which knows nothing of the earlier numbers. So each handle
-gets a class of its own. A snapshot then holds the task instead of its number, wherever the script
-keeps it.
+`task = progress.add_task(...)` returns a plain integer, which the new `Progress` of a restarted
+script does not know. So `add_task` is patched to return a `TaskHandle`. A snapshot then recognizes
+the handle wherever the script keeps it, and holds the task instead of its number.
 """
 
 from __future__ import annotations

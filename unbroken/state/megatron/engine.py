@@ -1,4 +1,4 @@
-"""One rank of a Megatron-LM job: its blocks, its counters and its loss scale."""
+"""Implement `Engine` for Megatron-LM: one rank's blocks, its counters and its loss scale."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class MegatronEngine(Engine):
 
     divides_model = True
     last_norm: Any = None
-    """Megatron only returns it, so the loop sets this."""
+    """The last gradient norm. Megatron returns it without keeping it, so the loop sets it here."""
 
     def __init__(
         self,
@@ -190,7 +190,7 @@ class MegatronEngine(Engine):
     def _scalers(self) -> list[Any]:
         """Return the dynamic loss scalers of fp16.
 
-        Those of dense and of expert parameters move together.
+        The scalers of dense and of expert parameters stay equal, so only the first is saved.
         """
         found = (getattr(wrapper, "grad_scaler", None) for wrapper in self._wrappers)
         return [scaler for scaler in found if scaler is not None and scaler.state_dict()]

@@ -91,8 +91,8 @@ def write_checkpoint(pieces: Pieces, folder: str) -> list[str]:
     inner = os.path.join(folder, name)
     os.mkdir(inner)
 
-    # Each of Megatron's optimizers has another name for the master weights. That for float32 has
-    # none.
+    # Each of Megatron's optimizers stores the master weights under a different name. The float32
+    # optimizer has no master weights.
     master_name = {masters.DISTRIBUTED: "param", masters.MIXED: "fp32_param"}.get(
         launch.wrappers[0].kind, ""
     )

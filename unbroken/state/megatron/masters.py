@@ -80,7 +80,7 @@ def create_moments(master: Master) -> None:
 def counts_per_parameter(optimizer: Optimizer | None) -> bool:
     """Return True for torch's Adam.
 
-    That of Apex and of Transformer Engine counts its steps in each parameter group.
+    It counts steps per parameter. The Adam of Apex and of Transformer Engine counts them per group.
     """
     return isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
 

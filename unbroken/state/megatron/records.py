@@ -1,4 +1,7 @@
-"""The recorded pieces under /megatron. Each is JSON, and none is part of the state root."""
+"""The pieces under /megatron, which describe a job's layout for a restart's check and for exports.
+
+Each is JSON. None is restored or part of the state root.
+"""
 
 from __future__ import annotations
 
@@ -20,17 +23,17 @@ TOP = "/megatron"
 
 PARALLEL = f"{TOP}/parallel"
 GRIDS = f"{TOP}/grids"
-"""Has the `Grid` of each tensor below it, by key."""
+"""The pointer below which each tensor's `Grid` is stored, by the tensor's key."""
 
 OBJECTS = f"{TOP}/objects"
-"""Has the global shape of each ShardedObject below it, by key."""
+"""The pointer below which each ShardedObject's global shape is stored, by its key."""
 
 LAUNCH = f"{TOP}/launch"
 """The first rank's `Launch`."""
 
 
 class Parallel(msgspec.Struct, frozen=True):
-    """The sizes that decide the blocks. The others may change at a restart."""
+    """The parallel sizes that decide the blocks. A restart may change only the other sizes."""
 
     tensor: int
     expert_tensor: int

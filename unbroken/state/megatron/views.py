@@ -1,4 +1,4 @@
-"""Capture and restore the blocks of one rank, in place."""
+"""Capture and restore one Megatron rank's blocks, in place of `ModelState` and `OptimizerState`."""
 
 from __future__ import annotations
 
