@@ -1,4 +1,9 @@
-"""Find out which attributes of a dataset change, and whether a fetch or the script changes them."""
+"""Find out which attributes of a dataset change, and whether a fetch or the script changes them.
+
+`DatasetState` keeps an `AttributeHistory` for each object below a loader, and decides from it what
+a snapshot saves. For example, a dict that grows in `__getitem__` may be a cache that a restart
+fills again, whereas a list that the script shuffles between epochs must be saved.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +31,8 @@ STATISTICS = re.compile("cache|hits|miss|time|clock|pid", re.IGNORECASE)
 """The names of attributes that differ after a restart without an effect on the samples."""
 
 WORKER_SHARE = 16
-"""A loader's worker reads its objects for each batch, so its Python containers must be so many
-times smaller. Arrays are copied and hashed that much faster.
+"""A loader's worker reads its objects for each batch, so the size limit for its Python containers
+is divided by this factor. Arrays keep the full limit, because they are faster to copy and hash.
 """
 
 MAX_SCRIPT_BYTES = 256 << 20
@@ -45,13 +50,13 @@ class AttributeHistory:
     Args:
         attributes: The object's `__dict__`.
         whole_bytes: A value up to this size is compared whole, and a larger one by samples and
-            by an audit now and then.
-        is_worker: See `WORKER_SHARE`.
+            by an occasional full scan (an *audit*).
+        is_worker: The object is in a DataLoader's worker, where less is compared (`WORKER_SHARE`).
         ignored: The attributes whose changes do not count.
 
     Attributes:
         changed: Those that have had another value, in this process or before the restart.
-        replaced: Those that have been another object. The script may still use the first.
+        replaced: Those that were bound to another object. The script may still use the first one.
         unsavable: Those that have been too large, or no plain data.
         fetched: Those that a fetch has changed.
         growths: In how many fetches each container has grown.
@@ -61,8 +66,8 @@ class AttributeHistory:
         independent: The containers that were saved beside a cache before the restart.
         files: For a container, some files of the fetches in which it has grown.
         no_caches: The large data that fetches change in place, and that is no cache.
-        caches: The checks of the tables that are left to the script.
-        overwritten: What each was before a restore, and its content.
+        caches: A check for each dict or list that is not saved, because a restart fills it again.
+        overwritten: The object that each attribute held before a restore, and its encoded content.
         at_opening: The summaries after the first fetch that opened a handle, such as a client.
         expected: The fingerprints that attributes must have from that fetch on, after a restore.
     """
@@ -89,7 +94,8 @@ class AttributeHistory:
         self.overwritten: dict[str, tuple[Any, bytes | None]] = {}
         self.at_opening: dict[str, Any] = {}
         self.expected: dict[str, str] = {}
-        # One entry more in a long list of empty slots would go unseen.
+        # Lists like `[None] * n` are assumed to be filled by fetches. A comparison by samples would
+        # miss a single new entry.
         self.slots = {
             name
             for name, value in attributes.items()

@@ -1,7 +1,11 @@
-"""Copy a batch of any type.
+"""Copy a batch of any type, so that it can stand in for other batches.
 
-Training never copies a batch, so a batch may hold what `copy.deepcopy` refuses: a read-only view of
-a dict, a generator, a lock, or a tensor with a gradient function. These functions never raise.
+For example, a script that resumes under `--loops` gets a placeholder for each batch that it has
+already trained on, and may modify it.
+
+Plain training never copies a batch, so a batch may hold what `copy.deepcopy` refuses: a read-only
+view of a dict, a generator, a lock, or a tensor with a gradient function. These functions never
+raise.
 """
 
 from __future__ import annotations

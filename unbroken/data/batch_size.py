@@ -10,9 +10,7 @@ import torch
 
 
 def num_samples(data: Any) -> int:
-    """Samples in a collated batch: the length of its first tensor or array, 1 where there
-    is none.
-    """
+    """Return the length of a collated batch's first tensor, array or list of scalars, or else 1."""
     try:
         while type(data) is not torch.Tensor:
             if type(data) is dict or isinstance(data, Mapping):

@@ -1,7 +1,9 @@
-"""Check that a table which a restart leaves to the script is a cache.
+"""Check that a dataset's dict or list is really a cache, if snapshots leave it out as one.
 
-A cache gets the same entry for a key whenever it is filled. So a snapshot holds the digests of a
-few entries, and each is compared when it appears again.
+An example is `self.images[index] = decode(path)` in `__getitem__`. `DatasetState` does not save
+such a table if it is large, because fetches fill it again after a restart. That is safe only if
+each key gets the same entry again. So a snapshot holds the digests of a few entries, and each is
+compared when it reappears.
 """
 
 from __future__ import annotations
@@ -39,14 +41,18 @@ class CacheCheck:
         self._num_updates = 0
 
     def update(self, table: Any, *, is_brief: bool) -> None:
-        """Take further entries, and test that the earlier ones are unchanged, or one of them."""
+        """Test that the recorded entries are unchanged, and record more, up to `NUM_ENTRIES`.
+
+        With `is_brief`, each call tests at most one of the recorded entries.
+        """
         if self.has_failed:
             return
         self._num_updates += 1
         first, stride = (self._num_updates % NUM_ENTRIES, NUM_ENTRIES) if is_brief else (0, 1)
         self.has_failed = any(self._differs(table, key) for key in [*self.digests][first::stride])
         for key, entry in list(islice(_entries(table), NUM_ENTRIES - len(self.digests))):
-            # Ids, counts and flags tell of the earlier fetches. A few of them may repeat by chance.
+            # A table of ids, counts or flags depends on the earlier fetches, so it is no cache,
+            # even if a few of its entries repeat by chance.
             if entry is None or isinstance(entry, Number | np.bool_) or encode(key) is None:
                 self.has_failed = True
             elif key not in self.digests:

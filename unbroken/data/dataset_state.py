@@ -3,16 +3,17 @@
 Examples are a counter in `__getitem__`, and a plan that a callback shuffles after each epoch.
 Attributes that have never changed come from the script.
 
-What the script changes between fetches is saved one by one. What fetches change may describe each
-other, so an attribute that cannot be saved takes some others with it:
+Attributes that the script changes between fetches are saved independently. Those that fetches
+change may describe each other, so if one (left) cannot be saved, others (right) are left out too:
 
     a cache that only grows      what changes whenever it grows, such as the set of its keys
     a shard, a file, a buffer    all that fetches change, such as the number of the open shard
 
-A cache is left to the script, and `CacheCheck` tests that it is one. So is a loaded shard, with
-what changes only along with it. Of all else that is left out, a snapshot has a fingerprint, and a
-restart names the attributes that differ. It stops if one of them is large data or a transform that
-the script itself had changed, because no fetch brings that back.
+The restarted script fills a cache again, and `CacheCheck` tests that it gets the same entries. The
+script also loads a shard again, with what changes only along with it. For every other attribute
+that is left out, a snapshot has a fingerprint, and a restart names the attributes that differ. The
+restart stops if one of them is large data or a transform that the script itself had changed,
+because no fetch brings that back.
 
 A fetch that opens a handle may change a setting too, as in `Client(self.options.pop("type"))`. Each
 process does that once, so such a fingerprint is compared after the restart has opened its handle.
@@ -54,12 +55,12 @@ from unbroken.state.discovery.origins import is_library_class
 from unbroken.state.packing import SCALARS, decode, encode, fill
 
 MAX_BYTES = 1 << 20
-"""Of a cache, a shard or a worker's attribute, as estimated from a sample of its items. For the
-others, see `MAX_SCRIPT_BYTES`.
+"""The largest cache, shard or worker's attribute that is saved, as estimated from a sample of its
+items. Other attributes are saved up to `MAX_SCRIPT_BYTES`.
 """
 
 _FEW_OBJECTS = 4
-"""More objects than this share the bytes that are compared whole."""
+"""Up to this many objects, values of `MAX_BYTES` are compared whole. More share that allowance."""
 
 _FEW_ITEMS = 64
 
@@ -73,7 +74,7 @@ _ADVICE = (
 )
 
 Attributes = dict[str, dict[str, Any]]
-"""By the key of their object, and by name."""
+"""Attribute values, by their object's key in the `LoaderGraph` and then by name."""
 
 Name = tuple[str, str]
 """The key of an object, and the name of its attribute."""
@@ -96,6 +97,8 @@ class Fetches(Enum):
 
 
 class _Outcome(Enum):
+    """What a snapshot does with a changed attribute. Of a `NAMED` one it keeps a fingerprint."""
+
     SAVED = auto()
     CACHE = auto()
     LEFT = auto()
@@ -111,9 +114,9 @@ class Losses:
     A loader's worker reports both sets to the training process.
 
     Attributes:
-        attributes: They may not matter. For example, each new worker may set them up alike.
+        attributes: Those whose loss may be harmless, as when each new worker sets them up alike.
         refilled: The caches in which an entry has come back with another value.
-        mismatch: The findings about both sets, and about what surely matters.
+        mismatch: The findings about `attributes`, `refilled` and the losses that surely matter.
     """
 
     def __init__(self) -> None:
@@ -140,12 +143,14 @@ class Losses:
 
 
 class DatasetState:
-    """The attributes of the objects below one loader, apart from their generators.
+    """Saves and restores the attributes of the objects below one loader, except generators.
+
+    Call `read` for a snapshot, `write` to restore it, and `compare` to learn what is still missing.
 
     An object with its own `state_dict` decides itself what is saved.
 
     Args:
-        members: Those of a `LoaderGraph`.
+        members: The objects that a `LoaderGraph` has found, by their key.
         fetches: Where the batches are loaded.
         is_stream: A restart reads the epoch again, which brings the dataset's counters back.
 
@@ -225,14 +230,15 @@ class DatasetState:
     def copy_attributes(self, *, is_ahead: bool) -> Attributes:
         """Return a shallow copy of the attributes before a fetch, for a later `read`.
 
-        Large values are copied only if the fetch `is_ahead` of training: no other is repeated.
+        Large values are copied only if the fetch `is_ahead` of training, because a restart repeats
+        only such a fetch.
         """
         return {key: self._copy(key, with_large=is_ahead) for key in self._objects}
 
     def read(self, earlier: Attributes | None = None) -> bytes:
         """Return the changed attributes, or b"" if there is nothing to restore or to check.
 
-        `earlier` is a result of `copy_attributes`, whose values are returned instead of today's.
+        `earlier` is a result of `copy_attributes`, whose values are returned instead of live ones.
         """
         sources = earlier or {key: vars(owner) for key, owner in self._objects.items()}
         if earlier is None:
@@ -283,9 +289,9 @@ class DatasetState:
         """Restore a result of `read`, and undo the other effects of earlier calls.
 
         Args:
-            saved: The result.
+            saved: What `read` returned.
             only_scalars: Leave the other values as they are.
-            is_early: The script has yet to prepare the epoch. See `_guards`.
+            is_early: The script has yet to prepare the epoch, so hold back the values of `_guards`.
         """
         stored = decode(saved) if saved else {}
         stale = self._restore_files(stored.get("files", {}))
@@ -317,8 +323,8 @@ class DatasetState:
     def compare(self, saved: bytes, *, has_gone_on: bool = False) -> None:
         """Add to `losses` what differs from its fingerprint in a result of `read`.
 
-        If the script `has_gone_on` to the next epoch, those that it has set since do not count, and
-        the others get the values that an early `write` has held back.
+        If the script `has_gone_on` to the next epoch, the attributes that it has set since do not
+        count, and the others get the values that `write(is_early=True)` has held back.
         """
         stored = decode(saved) if saved else {}
         lost = []
@@ -425,6 +431,7 @@ class DatasetState:
         return self._fetches is not Fetches.HERE or name in self._histories[key].fetched
 
     def _outcomes(self, changed: Collection[Name]) -> dict[Name, _Outcome]:
+        """Decide which changed attributes are saved, by the rules in the module's docstring."""
         obstacles = [
             (self._histories[key], name)
             for key, name in changed
@@ -497,10 +504,12 @@ class DatasetState:
                 self.losses.add([(key, name)])
 
     def _guards(self, outcomes: Mapping[Name, _Outcome]) -> list[Name]:
-        """Return the script's integers and texts beside something of its own that is not saved.
+        """Return the attributes to restore only after the script has prepared the epoch.
 
-        A `set_epoch` may build a large order only if the epoch differs from its attribute. So they
-        are restored after the script has prepared the epoch.
+        These are the integers, flags and strings that the script has set on an object in which it
+        has also set something that cannot be saved. For example, `set_epoch` may build a large
+        order only if its argument differs from `self.epoch`. With that restored first, it would
+        not.
         """
         own = {name: one for name, one in outcomes.items() if not self._is_fetched(*name)}
         keys = {key for (key, _), outcome in own.items() if outcome is _Outcome.NAMED}
@@ -512,7 +521,10 @@ class DatasetState:
         ]
 
     def _settle_guard(self, key: str, name: str, stored: Mapping[str, Any]) -> bool:
-        """Restore a guard unless the script has set it. Returns False if it has counted anew."""
+        """Restore one of the `_guards`, unless the script has set it since the restart.
+
+        Returns False for an integer below its saved value: the script has begun to count anew.
+        """
         is_replaced, data = stored["values"][key][name]
         value = vars(self._objects[key]).get(name, ABSENT)
         if self._histories[key].is_initial(name, value):
@@ -575,7 +587,10 @@ def _spell(attributes: Collection[Name]) -> list[str]:
 
 
 def is_watched(owner: Any) -> bool:
-    """Of the libraries' objects, only datasets count: a `Subset` may get other indices."""
+    """Return True if `DatasetState` tracks this object's attributes.
+
+    Of the libraries' objects, only datasets count: a `Subset` may get other indices.
+    """
     kind: Any = type(owner)
     if issubclass(kind, IterDataPipe) and kind.__module__.startswith("torch."):
         return False  # each pass resets it

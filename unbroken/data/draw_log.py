@@ -5,9 +5,10 @@ restart reads the stream again without the model. The buffer would then get othe
 other samples, and train on some of them twice. So each *turn* of the stream, such as one fetch,
 has to begin with the generators that it had the first time.
 
-A generator's state has 2.5 KB, which is too much to keep for each turn. All three of the host are
-Mersenne Twisters, however, so it is enough to know how many words others have drawn since the
-stream's last turn. A gap of 0 is not stored, and a gap that repeats is stored once:
+A generator's state has 2.5 KB, which is too much to keep for each turn. The CPU generators of
+Python, NumPy and torch are all Mersenne Twisters, however, so it is enough to know the *gap*: how
+many 32-bit words other code has drawn since the stream's last turn. A gap of 0 is not stored, and a
+gap that repeats is stored once:
 
     turn 0          the whole state
     turns 1 to 499  skip 2 words before each
@@ -70,7 +71,11 @@ class _Generator(NamedTuple):
 
 
 class _Track:
-    """The log of one generator. `runs` is None once it has been too long."""
+    """The log of one generator.
+
+    `runs` holds packed `_RUN` records, each for one entry that repeats at regular turns. It is None
+    once it has exceeded `MAX_BYTES`.
+    """
 
     def __init__(self, generator: _Generator, saved: bytes | None) -> None:
         self.runs = None if saved is None else bytearray(saved)

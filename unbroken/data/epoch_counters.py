@@ -72,7 +72,7 @@ class EpochCounters:
     def begin(self, counts: Mapping[str, int] | None = None) -> Counts:
         """Prepare an epoch, and return the values that it begins with.
 
-        `counts` is that result from the first attempt, if the epoch is entered again.
+        To resume an epoch, pass as `counts` what `begin` returned when that epoch first began.
         """
         wanted = dict(self.read() if counts is None else counts)
         self._restored = {}

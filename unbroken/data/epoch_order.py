@@ -6,7 +6,7 @@ order of the dataset: `range(n)`, or a `torch.randperm(n)`. Each snapshot record
 order again. After a change of the split, the rest of the epoch is dealt from it, even if the script
 now uses another of these samplers. The next epoch comes from the script's sampler again.
 
-Of data with another length, the indices that still exist keep their order, and new ones follow.
+If the dataset's length has changed, the remaining indices keep their order, and new ones follow.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Record = Mapping[str, Any]
 without shuffling. After a change of the split, batch n starts at position
 `n * global_batch + shift`, in an order of "dealt" samples if the data no longer has its "size".
 
-Of an unknown order, a change of the split records only the "epoch", and under "partly_used" the
+If the order is unknown, a change of the split records only the "epoch", and under "partly_used" the
 result of `SplitChange.partly_used`.
 """
 
@@ -35,7 +35,8 @@ result of `SplitChange.partly_used`.
 class Dealer:
     """How a standard batch sampler divides an epoch among `ranks` data-parallel ranks.
 
-    `batch` is the size per rank.
+    `batch` is the size per rank. With `fills_batches` (Accelerate), a rank takes consecutive
+    samples and its last batch is padded to full size. Otherwise, the ranks take samples in turn.
     """
 
     sampler: Any
@@ -167,9 +168,10 @@ class Dealer:
 
 
 def without_used(batches: Iterator[Any], record: Record) -> Iterator[Any]:
-    """Take the samples that another split has used out of the batch in which the epoch continues.
+    """Drop the samples already trained on from the batch in which a converted epoch continues.
 
-    If they are no whole number on each rank, the batch stays whole.
+    If 1/2 of a batch of 8 was used, its last 4 samples remain. If the used fraction is not a whole
+    number of samples, the batch stays whole.
     """
     partial_number, numerator, denominator = record["partly_used"]
     for number, batch in enumerate(batches):

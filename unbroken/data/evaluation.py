@@ -29,9 +29,9 @@ from unbroken.state.packing import decode, encode
 
 
 class EvaluationLoaders:
-    """Tracks loaders until `remove` is called.
+    """Tracks a trainer's other loaders for `integrations/resume_order.py`, until `remove`.
 
-    Workers that are already running are left alone: a restart starts them as early.
+    Workers that already run are left alone, because a restarted script starts them just as early.
     """
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class EvaluationLoaders:
         """The workers that ran at the checkpoint, and have not been started again."""
         self._named: dict[str, Any] = {}
         self._saved_orders: dict[str, Any] = {}
-        """Of the loaders that a framework has not created again yet."""
+        """The saved order state of the loaders that a framework has not created again yet."""
 
     def find(self, training_loader: Any) -> None:
         """Track all loaders that exist now, except the training loader.
@@ -58,7 +58,7 @@ class EvaluationLoaders:
         known = {id(_base(loader)) for loader in (*training, *self._named.values())}
         is_training_known = isinstance(_base(training_loader), DataLoader)
         found = _find_loaders(known)
-        # Some may be left over, as from an earlier run of a notebook cell.
+        # Loaders that look alike may be garbage, as from an earlier run of a notebook cell.
         if any(len(alike) > 1 for alike in found.values()):
             found.clear()
             gc.collect()
@@ -67,7 +67,7 @@ class EvaluationLoaders:
             for loader in filter(_has_workers_to_start, alike):
                 if is_training_known or isinstance(loader.sampler, SequentialSampler):
                     self._add(kind, loader)
-            # The order in which several are found may change.
+            # A restart may find loaders that look alike in another order, so they get no name.
             if is_training_known and len(alike) == 1 and generators_of(alike[0]):
                 self._named.setdefault(kind, alike[0])
 
@@ -154,7 +154,7 @@ class EvaluationLoaders:
 def _find_loaders(known: set[int]) -> dict[str, list[Any]]:
     """Return the process's loaders that have state to save, by their description."""
     found: dict[str, list[Any]] = defaultdict(list)
-    # An instance refers to its class.
+    # An instance refers to its class, so the referrers of these classes include every loader.
     for loader in gc.get_referrers(*_with_subclasses(DataLoader)):
         is_loader = issubclass(type(loader), DataLoader) and "_iterator" in vars(loader)
         # The script restores a stateful one itself.

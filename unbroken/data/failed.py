@@ -1,8 +1,8 @@
 """Deliver a loader's exception in the place of its batch, so that the loop can skip that batch and
 go on.
 
-Frameworks fetch ahead inside generators. An exception would end such a generator, and would arrive
-in the step before its own.
+Frameworks fetch ahead inside generators. An exception would end such a generator, and would be
+raised one step before the step that the failed batch belongs to.
 """
 
 from __future__ import annotations

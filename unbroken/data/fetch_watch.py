@@ -1,7 +1,8 @@
 """Tell observers when a DataLoader of this process fetches a batch, and which files it opens.
 
-Every loader counts, because a validation loader may share a dataset or a tokenizer with the
-training's.
+`DatasetState` observes fetches to tell the attributes that loading changes from those that the
+script sets. Every loader counts, because a validation loader may share a dataset or a tokenizer
+with the training loader.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Observer(Protocol):
 
 class _Fetch(threading.local):
     opened: set[str] | None = None
-    """None outside a fetch."""
+    """The paths that this thread's current fetch has opened, or None outside a fetch."""
 
 
 _fetch = _Fetch()

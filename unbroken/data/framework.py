@@ -33,7 +33,7 @@ UNORDERED = (
 class FrameworkLoader(PositionedLoader):
     """Tracks a framework's training loader until `remove` is called.
 
-    The arguments are those of `PositionedLoader` and `PlainLoader`.
+    The arguments are those of `PositionedLoader`, and `digest_of` hashes a batch.
 
     After `begin` or `enter`, iterate over the loader and drop its first `unskipped` batches, as
     `iterate` does.
@@ -61,8 +61,9 @@ class FrameworkLoader(PositionedLoader):
         self._workers: ResumableWorkers | None = None
         self._fetches: _Fetches | None = None
         self._stream: _StreamCheck | None = None
-        # Accelerate's dispatcher takes several batches for one, and its stateful loader has an
-        # iterator before the sampler is tracked.
+        # `_reads_again` means that a restart loads and drops the finished batches, because the
+        # sampler cannot skip them. Accelerate's dispatcher joins several batches into one, and its
+        # stateful loader has an iterator before the sampler is tracked.
         self._is_stateful = base is not loader and hasattr(base, "state_dict")
         self._reads_again = (
             self._batches is None or hasattr(loader, "_fetch_batches") or self._is_stateful
@@ -211,8 +212,10 @@ class FrameworkLoader(PositionedLoader):
         return {"start": unknown, "rounds": {}, "latest": unknown}
 
     def _enter_workers(self, workers: ResumableWorkers, saved: Mapping[str, Any], done: int) -> int:
-        """Go back to the last full round of the workers up to batch `done`, so that each batch has
-        the same worker. Returns its end.
+        """Reset the workers to the end of their last full round, and return that position.
+
+        In a round, each worker loads one batch. With 4 workers and `done` = 10, loading resumes
+        after 8 batches, so that each batch comes from the same worker as the first time.
         """
         self._at_start = start = saved["start"] or saved["latest"]
         position = max((end for end in saved["rounds"] if end <= done), default=done)
@@ -233,8 +236,10 @@ class FrameworkLoader(PositionedLoader):
 
 
 class _Fetches:
-    """Counts the fetches of a loader without workers that a restart reads again from the start of
-    the epoch.
+    """Records the fetches of a loader without workers, so that a restart can repeat them.
+
+    It is used if the restart reads the epoch again from its start. Each repeated fetch then gets
+    the random numbers that it had the first time.
 
     Attributes:
         has_caught_up: Whether a restart has gone beyond the saved count.
@@ -275,7 +280,7 @@ class _Fetches:
         self._draws = DrawLog(self._saved.get("draws"))
         self._is_expected = True
         self.has_caught_up = False
-        # Torchdata hands this one out next.
+        # torchdata has already made the iterator that the next `iter()` returns.
         if getattr(self._loader, "_initial_iter_for_state_dict", False):
             self._loader._iterator = self._track(self._loader._iterator)
 
@@ -332,7 +337,7 @@ class _StreamCheck:
     hashed, because the training waits for that.
 
     Attributes:
-        digests: Of those batches of the current epoch.
+        digests: The hashes of those batches in the current epoch.
     """
 
     def __init__(self, finding: Finding, digest_of: Callable[[Any], str]) -> None:

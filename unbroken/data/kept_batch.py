@@ -1,13 +1,14 @@
 """Keep each step's samples and their weights on another number of ranks.
 
 A run records how its steps are split: its *plan*. On another number of ranks, a trainer gets
-another gradient accumulation.
+another gradient accumulation. For example, a plan of 4 ranks with 2 micro-batches each becomes 4
+micro-batches each on 2 ranks. A *planned rank* is one of the original 4.
 
 If the loader's sampler can stand in for other ranks, the planned micro-batches are *dealt* to the
-present ranks. The shares may be uneven. All ranks must still make the same collectives, so a
-smaller share is filled with a repeated micro-batch of weight 0. Cutting the micro-batches
-differently would need no fillers, but would change the memory, the shapes and any loss that is not
-a mean over samples.
+present ranks. The shares may be uneven: 3 ranks get 2, 3 and 3. All ranks must still make the same
+collectives, so a smaller share is filled with a repeated micro-batch of weight 0. Cutting the
+micro-batches differently would need no fillers, but would change the memory, the shapes and any
+loss that is not a mean over samples.
 
 Any other loader divides the data itself. It keeps its global batch only if that divides, so the
 launcher prefers such sizes.
@@ -74,7 +75,7 @@ class KeptBatch:
         """
         if stored is None or stored.batch != given.batch or stored.num_batches == given.num_batches:
             return cls(given, given.ranks)
-        # Many scripts compute their accumulation like this.
+        # Many scripts derive their accumulation from the world size, which is no new plan.
         derived = stored.num_batches // given.ranks
         is_same_job = given.accumulation in (stored.accumulation, derived)
         return cls(stored if is_same_job else given, given.ranks)
@@ -125,7 +126,7 @@ class KeptBatch:
 
 
 class DealtBatchSampler(BatchSampler):
-    """Replaces a loader's batch sampler.
+    """A batch sampler that yields this rank's share of the planned ranks' micro-batches.
 
     It yields `kept.accumulation` batches for each planned step, even for a short last one.
 
@@ -133,6 +134,7 @@ class DealtBatchSampler(BatchSampler):
         inner: The loader's batch sampler.
         rank: This data-parallel rank.
         planned_length: The batches of a planned rank in an epoch.
+        draw: Returns an epoch's batches for the given planned ranks.
     """
 
     def __init__(
@@ -188,9 +190,10 @@ class DealtBatchSampler(BatchSampler):
         return [source for source, index in self._share if index < self.planned_accumulation(step)]
 
     def weight(self, number: int) -> float:
-        """Return the factor on the loss that a planned rank would have had for this batch.
+        """Return the factor on the loss of batch `number`, or 0 for a filler.
 
-        Gradients are averaged over the ranks.
+        Gradients are averaged over the ranks. On 2 ranks instead of 4, a factor of 2/4 therefore
+        gives the batch the weight that it had in the plan.
         """
         step, index = divmod(number, self.kept.accumulation)
         is_filler = index >= len(self.planned_ranks(step))

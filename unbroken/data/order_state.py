@@ -34,9 +34,10 @@ _LOADER = "loader"
 
 
 class OrderState:
-    """The stateful objects below a DataLoader.
+    """Saves the state of a loader's samplers, dataset and collate function.
 
-    Keeps a copy of the samplers' lists and arrays, and compares them on each `read`.
+    `PositionedLoader` has one, and so has each tracked DataLoader worker. It keeps a copy of the
+    samplers' lists and arrays, and compares them on each `read`.
     """
 
     def __init__(
@@ -123,7 +124,7 @@ class OrderState:
     def read_generators(self) -> dict[str, Any]:
         """Return the part of the state that loading a batch may change.
 
-        It is copied for every batch.
+        This runs for every batch.
         """
         if not self._stateful:
             return self._generators()
@@ -185,7 +186,7 @@ class OrderState:
             is_resplit: Restore only generators and scalars. Lists of indices belong to the old
                 batch size or rank.
             keeps_dataset: Leave the attributes of `dataset` as they are.
-            is_early: See `DatasetState.write`.
+            is_early: The script has yet to prepare the epoch. See `DatasetState.write`.
         """
         if "attributes" in saved and not keeps_dataset:  # it is a result of `read`
             self.dataset.write(

@@ -47,7 +47,7 @@ def read_own_state(owner: Any) -> dict[str, Any]:
 def write_own_states(saved: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
     """Restore objects from what `read_own_state` returned for each.
 
-    They may hold one another. Those in the saved state are left alone.
+    The objects may hold one another. One whose `state_dict` equals the saved one is not loaded.
     """
 
     def differing() -> Iterator[tuple[Any, Mapping[str, Any]]]:
@@ -67,7 +67,8 @@ def write_own_states(saved: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
                 vars(owner)[name] = scalars[name]
             elif name not in names:
                 del vars(owner)[name]
-    for owner, state in differing():  # it applies a loaded state only in its next `__iter__`
+    # An object that still differs applies a loaded state only in its next `__iter__`.
+    for owner, state in differing():
         vars(owner).update(decode(state["scalars"]))
     for owner, state in differing():
         _load(owner, *state["state"])

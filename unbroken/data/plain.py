@@ -33,7 +33,7 @@ class _Ahead(NamedTuple):
 
 
 class PlainLoader:
-    """A DataLoader, or any iterable that can be iterated once per epoch.
+    """The loader that a script gives to `follow`: anything that can be iterated once per epoch.
 
     It draws the same random numbers as without this wrapper.
 
@@ -52,8 +52,8 @@ class PlainLoader:
         self._position = PositionedLoader(loader, rank=0)
         self._host = HostRngState()
 
-        # Workers have generators of their own. Those of an iterable dataset matter only if they
-        # outlive an epoch.
+        # Workers have generators of their own. For an iterable dataset, these matter only if the
+        # workers outlive an epoch.
         has_workers = self._position.can_skip and loader.num_workers > 0
         is_persistent = (
             isinstance(loader, DataLoader)
@@ -76,9 +76,7 @@ class PlainLoader:
         self._at_epoch_start: dict[int, bytes] = {}
         """The workers' state from which an iterable dataset is read again."""
         self._latest: Mapping[str, Any] = {}
-        """Of a stream's latest batch: its "digest", and the generators before its fetch
-        ("streams").
-        """
+        """A stream's latest batch: its "digest", and the generators before it ("streams")."""
         self._draws = DrawLog()
 
         # After a restart
@@ -105,7 +103,7 @@ class PlainLoader:
     def state(self) -> dict[str, Any]:
         """Return what `restore` needs.
 
-        A batch that was only looked at does not count as fetched.
+        A batch from `look_ahead` does not count as fetched until `take` is called.
         """
         if self._ahead is not None:
             return self._ahead.state
@@ -131,7 +129,7 @@ class PlainLoader:
     def resplit(
         self, saved: Mapping[str, Any], epoch: int, done: int, change: SplitChange
     ) -> int | None:
-        """See `PositionedLoader.resplit`."""
+        """Convert `saved` to another batch split, as `PositionedLoader.resplit` does."""
         converted = self._position.resplit(saved["position"], epoch, done, change)
         self._is_converted = converted is not None
         return converted
@@ -171,8 +169,8 @@ class PlainLoader:
         self._position.enter(epoch, streams, self._saved, num_skipped)
         batches = self._in_turns(iter(self._loader))
 
-        # Such a sampler draws its order at the first fetch, and still needs the generators of the
-        # epoch's start then.
+        # If the saved order could not be converted to the new split, the sampler draws its order at
+        # the first fetch, and still needs the generators of the epoch's start then.
         draws_order_anew = self._is_resplit and self._position.can_skip and not self._is_converted
         if draws_order_anew:
             return self._fetch(islice(batches, num_reloaded, None))
@@ -196,7 +194,7 @@ class PlainLoader:
             return done
         if self._workers is None:
             return 0
-        # Go back to the workers' last full round, so that each batch keeps its worker.
+        # Each batch must keep its worker. With 4 workers and 10 batches done, skip 8 and reload 2.
         return int(done % self._loader.num_workers)
 
     def look_ahead(self, batches: Iterator[tuple[Any, str]], streams: RngState) -> bool:
@@ -229,7 +227,7 @@ class PlainLoader:
             self._workers.tolerates_errors = True
 
     def mismatch(self) -> list[Finding]:
-        """See `PositionedLoader.mismatch`."""
+        """Return the evidence that this restart has not reproduced the data."""
         of_workers = self._workers.mismatch if self._workers is not None else []
         return self._mismatch + of_workers + self._position.mismatch()
 

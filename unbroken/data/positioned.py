@@ -42,7 +42,11 @@ _MOST_PARTS = 64
 
 
 class PositionedLoader:
-    """Tracks a PyTorch or Accelerate DataLoader until `remove` is called.
+    """Saves and restores the position of a PyTorch or Accelerate DataLoader.
+
+    Call `begin` before each epoch, and `state` for a snapshot. After a restart, call `restore`, and
+    then either `begin` for a new epoch, or `enter` and `catch_up` to continue the saved one.
+    `remove` ends the tracking.
 
     Args:
         loader: The training loader.
@@ -110,7 +114,7 @@ class PositionedLoader:
         return tolerant_iterator(self._loader)
 
     def mismatch(self) -> list[Finding]:
-        """Return what is known against the data after this restart."""
+        """Return the evidence that this restart has not reproduced the data."""
         found = [*self._order.dataset.losses.mismatch]
         if self._batches is not None:
             found += self._batches.mismatch
@@ -121,11 +125,11 @@ class PositionedLoader:
         return found
 
     def member_ids(self) -> set[int]:
-        """See `OrderState.member_ids`."""
+        """Return the ids of the objects and generators that this loader restores itself."""
         return self._order.member_ids()
 
     def leave_generators(self, is_saved: Callable[[Any], object]) -> None:
-        """See `OrderState.leave_generators`."""
+        """Stop saving the generators in globals, closures and containers that the caller saves."""
         self._order.leave_generators(is_saved)
 
     def state(self) -> dict[str, Any]:
@@ -147,9 +151,9 @@ class PositionedLoader:
         }
 
     def unmoved(self, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the state between `restore` and the next epoch's `begin` or `enter`.
+        """Return the state for a snapshot between `restore` and the next `begin` or `enter`.
 
-        Other code may have changed the samplers since.
+        The position is still that of `saved`, but other code may have changed the samplers since.
         """
         return {**saved, "generators": self._read_generators(), "order": self._order.read()}
 
@@ -179,7 +183,8 @@ class PositionedLoader:
             return 0
 
         dealer = None if self._batches is None else self._batches.dealer
-        # On another number of ranks, another size is that of this rank's own shard.
+        # If the dataset's size changes with the number of ranks, each rank has its own shard, and
+        # there is no common order to continue.
         if (
             dealer is None
             or not is_current
@@ -268,7 +273,7 @@ class PositionedLoader:
         self._epochs.begin(self._at_pass.get("epochs", {}))
         streams.write(self._at_pass["streams"])
         self._write_generators(self._at_pass["generators"])
-        # This loader may have more or fewer than the saved one.
+        # This loader may have more or fewer generators than the saved one.
         self._at_pass["generators"] = self._read_generators()
 
         if self._batches is not None:
@@ -341,7 +346,7 @@ class PositionedLoader:
         return [generator.get_state() for generator in generators_of(self._whole)]
 
     def _write_generators(self, states: list[torch.Tensor], leave: Container[int] = ()) -> None:
-        # Frameworks add one for several processes.
+        # The counts may differ, because frameworks add a generator if there are several processes.
         for generator, state in zip(generators_of(self._whole), states, strict=False):
             if id(generator) not in leave:
                 generator.set_state(state)

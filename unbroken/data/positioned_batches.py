@@ -1,6 +1,6 @@
 """A batch sampler that records how the current epoch was drawn, and draws it again after a restart.
 
-`positioned` installs it.
+`PositionedLoader` installs it. A sampler's *numbers* are its int and float attributes.
 
 The record, or *trace*, is stored in checkpoints. Its keys:
 
@@ -67,8 +67,8 @@ class _Unhashed(Struct):
 
 
 class _WithState:
-    """An iterator that shows the state of the sampler's own, which torchdata puts into the script's
-    checkpoints.
+    """A batch iterator that forwards `state_dict` and `load_state_dict` to the wrapped sampler's
+    iterator, because torchdata puts that state into the script's checkpoints.
     """
 
     def __init__(self, batches: Iterator[Any], inner: Callable[[], Any]) -> None:
@@ -104,7 +104,7 @@ class PositionedBatches(BatchSampler):
         ahead of training.
         """
         self.shows_state = False
-        """Whether iterators pass on the `state_dict` of the sampler's own."""
+        """Whether iterators expose the `state_dict` of the wrapped sampler's iterator."""
         self._replayed: Iterator[Any] | None = None
         self._globals = HostRngState()
         self._is_custom = any(
@@ -181,8 +181,8 @@ class PositionedBatches(BatchSampler):
     def _iterate(
         self, batches: Iterator[Any], start: dict[str, Any], numbers: Numbers
     ) -> Iterator[Any]:
-        # This is decided at the first batch, because a DataLoader with workers makes an iterator
-        # that it never advances.
+        # Whether this is the training loop's iterator is decided at the first batch, because a
+        # DataLoader with workers makes an iterator that it never advances.
         expected = self._expected
         if expected is None or not start:
             for batch in batches:
@@ -261,7 +261,7 @@ class PositionedBatches(BatchSampler):
 
     @metered
     def _before_draw(self, trace: dict[str, Any], number: int) -> dict[str, Any] | None:
-        """Returns the global generators, if the sampler may use them for this batch."""
+        """Update the trace. Returns the global generators, if the sampler may use them next."""
         # This batch may be fetched ahead of training, and a replay then draws it again from here.
         trace["latest"] = self._order.read_generators()
         if self._order.dataset.has_objects:
@@ -329,7 +329,7 @@ class PositionedBatches(BatchSampler):
         self._order.write_numbers(assigned)
         # The fetches that follow may draw.
         self.has_new_draws = self.records_fetches
-        self._is_disturbed = True  # it may have been just before the checkpoint
+        self._is_disturbed = True  # another iteration may have run just before the checkpoint
         yield from self._record(batches, trace["count"])
 
     def _before_replay(self, trace: Mapping[str, Any], number: int) -> None:

@@ -1,10 +1,8 @@
-"""Take apart the loader that `ray.train.torch.prepare_data_loader` returns.
+"""Unwrap the loader that `ray.train.torch.prepare_data_loader` returns, without importing Ray.
 
-Ray is never imported here.
-
-It is a DataLoader with copies of the attributes of another one, which it reads one batch ahead.
-Replacing its sampler would have no effect, and a snapshot would count a batch that was not trained
-on.
+Ray's wrapper is a DataLoader with copies of the attributes of the script's loader, which it reads
+one batch ahead. Replacing the wrapper's sampler would have no effect, and a snapshot would count a
+batch that was not trained on. So the inner loader is tracked instead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The `Source` protocol, and the loading of units in this process or in DataLoader workers.
+"""The `Source` protocol, from which `Run` gets its units (micro-batches), and their loading.
+
+The sources themselves are in `training/run_loop/data`. They load in this process or in workers.
 
 An internal DataLoader iterates over a dataset of units. An index names a unit and its samples; an
 item is the collated unit with the ids that were requested from the user's dataset. The ids travel
@@ -188,7 +190,11 @@ def _drawn(seed: int) -> tuple[int, float, float]:
 
 
 class Keyed(Dataset[Any]):
-    """See `unbroken.training.run_loop.data.loader.keyed`."""
+    """The dataset that `unbroken.keyed` returns.
+
+    It seeds the global generators from each `SampleKey`, so that a sample's random augmentation
+    does not depend on the worker or the rank that loads it.
+    """
 
     def __init__(self, dataset: Any) -> None:
         self.dataset = dataset
@@ -267,7 +273,7 @@ class UnitDataset(Dataset[Loaded]):
         try:
             samples = self.dataset.__getitems__(ids)
         except Exception:  # noqa: BLE001
-            # Asked for one by one, the sample that it comes from is named.
+            # The caller then loads the samples one by one, so the error names its sample.
             return None
         is_whole = isinstance(samples, list | tuple) and len(samples) == len(ids)
         self._one_by_one = not is_whole or (self.keyed and _drawn(last_seed) != untouched)
@@ -297,8 +303,9 @@ class WorkerStart:
         self.from_main_thread = threading.current_thread() is threading.main_thread()
 
     def __call__(self, worker: int) -> None:
-        # A fork server outlives its client. And the death signal would come with the end of the
-        # thread that made us.
+        # The kernel's parent-death signal works only for a child of the trainer's main thread. A
+        # fork server outlives the trainer, and another thread would trigger the signal when it
+        # ends.
         if os.getppid() == self.trainer and self.from_main_thread:
             die_with_parent()
         else:

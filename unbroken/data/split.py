@@ -1,5 +1,7 @@
-"""Convert a position in an epoch when the batch size, the gradient accumulation, the number of
-processes or the number of samples changes.
+"""Convert a position in an epoch when a restart changes the *split*.
+
+The split is the batch size, the gradient accumulation, the number of processes and the number of
+samples. For example, 10 finished batches on each of 4 ranks are 20 on each of 2 ranks.
 """
 
 from __future__ import annotations
@@ -20,9 +22,9 @@ _LABELS = {
     "num_samples": "samples",
 }
 _KEYS = (*_LABELS, "planned_ranks")
-"""With the last one, the accumulation and the batches are those of a planned rank.
+"""With "planned_ranks", "accumulation" and "batches" count for a rank of the original job size.
 
-See `kept_batch`.
+`kept_batch` explains how the present ranks stand in for those.
 """
 
 
@@ -67,7 +69,7 @@ class SplitChange:
     def keeps_steps(self) -> bool:
         """Whether other ranks compute the same micro-batches in the same steps."""
         has_single = 1 in (self.before.get("world_size"), self.now.get("world_size"))
-        # It may shuffle with another sampler there.
+        # Lightning may shuffle with another sampler in a single process than in several.
         if has_single and self.now.get("loader") == "lightning.Trainer":
             return False
         is_same = all(
@@ -78,7 +80,7 @@ class SplitChange:
 
     @property
     def step_ratio(self) -> float:
-        """The samples of a step now, for each one before."""
+        """The number of samples in a step now, divided by the number before."""
         return _step_size(self.now) / _step_size(self.before)
 
     def lost_position(self) -> Finding | None:
@@ -130,7 +132,7 @@ class SplitChange:
         return max(0, min(used, int(self.now.get("num_samples", -1)) - used))
 
     def partly_used(self, done: int) -> tuple[int, int, int]:
-        """Return which new batch follows `done` old ones, and the fraction of it that is used.
+        """Return `done` old batches in new batches, as (whole number, numerator, denominator).
 
         For example, 13 batches on each of 3 ranks are 19 and 1/2 on each of 2 ranks.
         """

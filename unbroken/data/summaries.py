@@ -1,4 +1,8 @@
-"""Compare a dataset's values without a copy: whole if they are small, or else by samples."""
+"""Summarize a dataset's attribute, to detect a change without keeping a copy of it.
+
+`AttributeHistory` compares summaries within a process, and `DatasetState` compares fingerprints
+across a restart. A small value is hashed whole. Of a large one, only some items are sampled.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +30,11 @@ _VISIT_BYTES = 512
 """Visiting an object in Python takes as long as hashing so many bytes of plain data."""
 
 _MARSHAL_VERSION = 2
-"""In later ones, the bytes depend on reference counts."""
+"""In later versions of `marshal`, the bytes of a value depend on its reference counts."""
 
 
 def whole_digest(value: Any, max_bytes: int) -> str | None:
-    """Hash all of a value. Of other objects than data, only the class counts.
+    """Hash all of a value. An object that is not plain data contributes only its class.
 
     Returns None if visiting its objects would take longer than hashing `max_bytes`.
     """
@@ -75,7 +79,7 @@ def sample_fingerprint(value: Any) -> str:
 def sample_summary(value: Any, *, is_brief: bool = False) -> Any:
     """Return a small value that is likely to change with this one.
 
-    That of a container is a tuple of its length and of some items' summaries.
+    The summary of a container is a tuple of its length and of some items' summaries.
     """
     return _summary(value, len(_SAMPLES) - 1 if is_brief else 0)
 

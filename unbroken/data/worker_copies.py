@@ -1,7 +1,8 @@
 """Give restarted persistent workers the dataset that the first ones had.
 
-Such a worker copies the dataset once, and never sees what the script assigns to it afterwards. A
-restart makes its copy in a later epoch, when the script has assigned other values.
+Such a worker copies the dataset once, and never sees what the script assigns to it afterwards. If
+the script sets `dataset.size = 64` in epoch 0 and 128 in epoch 5, the workers keep 64. Workers that
+a restart starts in epoch 6 would copy 128, so `ResumableWorkers` puts 64 back while they start.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from unbroken.data.summaries import size_bytes
 from unbroken.state.packing import SCALARS, decode, encode
 
 MAX_BYTES = 1 << 12
-"""Of one value. It travels with each batch."""
+"""The largest value that is stored. The limit is low, because workers send it with each batch."""
 
 Assigned = dict[Name, bytes | None]
 """The attributes that the script had assigned when the first workers started, with their values if
@@ -34,7 +35,7 @@ class WorkerCopies:
         self._initial = {key: dict(live) for key, live in self._live.items()}
 
     def assigned(self) -> Assigned:
-        """Call when the first workers start."""
+        """Return what the script has assigned since its set-up. Call as the first workers start."""
         return {
             name: encode(value) if _is_setting(value) else None
             for name, value in self._changed().items()
@@ -42,7 +43,7 @@ class WorkerCopies:
 
     @contextmanager
     def as_at_first_start(self, assigned: Assigned) -> Iterator[None]:
-        """Put those values back while workers start. One that was not stored stays as it is."""
+        """Put the first workers' values back while new ones start. Unstored values stay as is."""
         earlier = {
             (key, name): self._initial[key].get(name, ABSENT)
             for key, name in self._changed().keys() - assigned.keys()

@@ -1,9 +1,9 @@
 """Resume the random number generators of DataLoader workers, so that augmentation repeats after a
 restart.
 
-Each worker sends its generator state along with each batch (about 10 KB). A restart seeds each new
-worker with the state that it had after the last full round of batches, and loads at most
-`num_workers - 1` batches a second time.
+Each worker sends its generator state along with each batch (about 10 KB). In a *round*, each worker
+loads one batch. A restart seeds each new worker with the state that it had after the last full
+round, and loads at most `num_workers - 1` batches a second time.
 
 A persistent worker also sends its state when its stream ends, because a stream may empty a buffer
 or count the epoch after its last batch.
@@ -59,7 +59,10 @@ class _StreamEnd(_TorchStreamEnd):  # type: ignore[misc]
 
 @dataclass
 class _InWorker:
-    """Wraps the user's `worker_init_fn` and `collate_fn`."""
+    """Runs in a DataLoader's worker, in place of the user's `worker_init_fn` and `collate_fn`.
+
+    `init` restores the worker's saved state, and `collate` attaches its new state to each batch.
+    """
 
     user_init: Callable[[int], None]
     user_collate: Callable[[Any], Any]
@@ -161,9 +164,9 @@ class WorkerStates:
     """The generators that a loader's workers have reported, by worker.
 
     Attributes:
-        latest: After the newest batch.
-        rounds: After the last two full rounds, by the number of the epoch's batches up to there. A
-            framework may have fetched one batch more than it has trained on.
+        latest: Each worker's state after its newest batch.
+        rounds: The states after the last two full rounds, by the number of the epoch's batches up
+            to there. Two are kept, because a framework may fetch one batch ahead of training.
     """
 
     def __init__(self, latest: Mapping[int, bytes]) -> None:
@@ -248,7 +251,7 @@ class _Batches:
         The script can still read these batches.
         """
         inner = self._inner
-        # Torchdata files its batches differently.
+        # torchdata's iterator stores its prefetched batches differently.
         is_plain = getattr(inner, "_in_order", True) and not hasattr(inner, "state_dict")
         if inner._shutdown or isinstance(inner._dataset, IterableDataset) or not is_plain:
             return {}
@@ -293,8 +296,9 @@ def _end_own_workers(iterator: Any, owner: int) -> None:
 
 
 class ResumableWorkers:
-    """Starts the workers of a DataLoader between `attach` and `remove`, whichever code iterates
-    over it.
+    """Starts a DataLoader's workers so that they report their state, and can be given a saved one.
+
+    It creates the loader's iterators between `attach` and `remove`, whichever code iterates.
 
     Persistent workers are always tracked. Others are tracked only in the iteration that follows
     `begin`.

@@ -1,4 +1,4 @@
-"""Parse `log_to=`.
+"""Parse `log_to=`, such as "wandb:my-project", into targets, and create their sinks.
 
 Targets are validated at start-up, and their libraries are imported on first use.
 """

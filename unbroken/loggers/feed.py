@@ -46,7 +46,7 @@ def catch_up(sink: Sink, rows: Rows, held: int) -> int:
 
 
 def complete(target: Target, directory: str, lineage: str = MAIN_LINEAGE) -> tuple[int, int]:
-    """Update a sink from a run folder outside training. Returns its last step before and after.
+    """Update a sink for `unbroken logs`, and return the sink's last step before and after.
 
     Raises Refused while the run is active, except for file sinks, which have their own lock.
     """
@@ -73,7 +73,8 @@ def complete(target: Target, directory: str, lineage: str = MAIN_LINEAGE) -> tup
 class Feed:
     """Feeds one sink in a background thread.
 
-    Call all methods from the training thread; only `join` blocks.
+    `training/session/reporter.py` has one for each sink. Call all methods from the training
+    thread; only `join` blocks.
 
     `start` is the run and the step that it resumes from. `failure` explains why the sink lags, and
     is "" otherwise.

@@ -104,7 +104,11 @@ class Rows:
                 raise self._missing(generation, step + 1)
 
     def _completed(self, row: Row) -> Row:
-        """Add the metrics of the generations that have resumed before this step's evaluation."""
+        """Add the metrics that later generations have logged for the step of an early snapshot.
+
+        A generation that resumes from such a snapshot runs the step's evaluation, so those metrics
+        are in its own journal.
+        """
         state = self._repository.log.state
         reached = reach(state)
         values = dict(row.values)
@@ -146,7 +150,8 @@ class _Reader:
     def rows(self, end: int) -> Iterator[Row]:
         """Yield the rows up to step `end`.
 
-        A step's metrics precede both its snapshot's root and the record two steps later.
+        A step's metrics may follow its record in the journal. Its row is complete once the state
+        root of its snapshot, or the record of the step after next, has been read.
         """
         for line in self._tail.read():
             record = line.record

@@ -28,7 +28,7 @@ _MAX_OWNER_CHARS = 1 << 10
 
 
 class JsonLines:
-    """Writes to a file, or to the default one in the run folder for "".
+    """A sink that appends to `path`, or to `RunInfo.file` in the run folder if `path` is "".
 
     Its last complete line gives the last step held.
 
@@ -74,7 +74,8 @@ class JsonLines:
     def _take_over(self, path: str) -> bool:
         """Replace the file with a copy, and lock that.
 
-        A file server keeps a dead host's lock. A writer that was only frozen keeps the old file.
+        This is needed because a file server keeps a dead host's lock. If the earlier writer was
+        only frozen, it goes on writing to the old file.
         """
         folder, name = os.path.split(path)
         copy = os.path.join(folder, f".{name}.{SystemNonces().nonce()}")

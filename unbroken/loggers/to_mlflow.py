@@ -17,13 +17,14 @@ from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
 
 _TAG = "unbroken.run_id"
-_LAST = "samples"
+_LAST = "samples"  # written last in each row, so it marks a step as complete
 _MAX_BATCH = 1000
 
 
 class MLflow:
-    """A tracking server or folder by its URI; the experiment is MLFLOW_EXPERIMENT_NAME's, or
-    "Default".
+    """A sink for the tracking server or folder at `uri`.
+
+    The experiment is the one that MLFLOW_EXPERIMENT_NAME names, or "Default".
     """
 
     def __init__(self, uri: str, clock: Clock | None = None) -> None:

@@ -21,11 +21,11 @@ from unbroken.loggers.recordio import leveldb_records
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
 
-_LAST = "samples"
+_LAST = "samples"  # written last in each row, so it marks a step as complete
 
 
 class SwanLab:
-    """A project; workspace, host and key come from SwanLab's own settings."""
+    """A sink for one project. The workspace, host and key come from SwanLab's own settings."""
 
     def __init__(self, project: str) -> None:
         self._project = project

@@ -27,12 +27,12 @@ from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
 
 _NAME = "events.out.tfevents.{owner}.{step:012d}.unbroken"
-# Names without an owner: of older versions.
+# The owner is optional, because older versions wrote names without one.
 _OURS = re.compile(r"events\.out\.tfevents\.(?:([0-9a-f]{16})\.)?(\d{12,18})\.unbroken")
 
 
 class TensorBoard:
-    """A folder; other files in it, event files of other writers included, are left alone."""
+    """A sink for one folder. It leaves other files alone, including other writers' event files."""
 
     def __init__(self, folder: str, clock: Clock | None = None) -> None:
         self._folder = folder

@@ -27,7 +27,7 @@ _ORPHAN_S = 10.0
 
 
 class Wandb:
-    """A project; entity, host and key come from wandb's own settings."""
+    """A sink for one project. The entity, host and key come from wandb's own settings."""
 
     def __init__(self, project: str, clock: Clock | None = None) -> None:
         self._project = project

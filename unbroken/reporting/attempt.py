@@ -1,4 +1,8 @@
-"""What the journal says of one generation of a run."""
+"""Collect one generation's journal into an `Attempt`: its step times and its events.
+
+`timeline` fills these objects, and the ledger and the status are computed from them. Despite its
+name, an `Attempt` is a generation, and not the launcher's count of restarts.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +45,15 @@ class Attempt:
             they delayed.
         events: The last event of each name, but the first `recovery`.
         corruption_events: All events about silent data corruption.
-        spike_events: Those about spikes.
-        rescue_events: Those of the rescue after its failure.
+        spike_events: All events about spikes.
+        rescue_events: The events of the rescue after this generation's failure.
         links_down: The outages of links that training has outlasted, by the last step before each
             was over.
         skipped: The steps that were left out because of an error or an anomaly.
         differences: What its restore has found changed, such as files and packages.
         copied_s: When a copy wrote its log entry anew, as Unix time, or 0 if nothing shows that.
-        own_offset_s: For a copied one, the offset that its own records give, if any has a date.
+        own_offset_s: For a copied generation, the offset that its own records give, if one is
+            dated.
         follows_failover: It is the first generation that trained after a failover.
     """
 

@@ -1,4 +1,4 @@
-"""Turn a ledger into money, and forecast the total."""
+"""Turn a run's time ledger into money at `--price`, and forecast the total against `--budget`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Measure a scenario's inputs on a run."""
+"""Measure the planner's inputs on a real run, for `--from` of `unbroken plan` and `simulate`.
+
+The run's ledger gives, for example, the step time, the failure rate and the time of a restart.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ def _healthy_inputs(ledger: Ledger, num_checkpoints: int) -> dict[str, float]:
     """Return the intervals, and what slows the run down between its failures."""
     lost_s = ledger.lost_s
     computed_s = ledger.productive_s + lost_s["recomputed"]
-    # The meter includes the stalls. The rest of it is inside the steps that count as productive.
+    # `overhead` includes the snapshot stalls. The rest of it hides in the productive steps.
     hidden_s = (ledger.overhead or 0.0) * _running_s(ledger) - lost_s["snapshot"]
     work_s = computed_s - min(max(0.0, hidden_s), _MAX_HIDDEN_SHARE * computed_s)
     step_s = max(1e-6, ledger.productive_s / ledger.steps * work_s / computed_s)

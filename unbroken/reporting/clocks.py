@@ -1,4 +1,7 @@
-"""Read a run's vector clocks from its folder."""
+"""Read the generation and step that each rank has reached, for `unbroken show` and the dashboard.
+
+A *vector clock* is such a list of positions, here for one place in which the state is kept.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The commands that have trained a run, and what each start has changed."""
+"""The commands that have trained a run, and what each start has changed.
+
+The dashboard and the HTML report list these changes, such as "--lr 1e-4 (was --lr 3e-4)".
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Date the generations whose log entries were written by a copy.
+"""Recover when the generations of a copied run really trained, for `timeline` and the ledger.
 
-`copy_to`, `replicate` and a download write each entry anew, with their own time and writer. The
-journal keeps a generation's durations. Its date comes from what is copied unchanged: the time in a
-commit, the time of the run's creation, or else the generations around it.
+A journal has only monotonic times. The *offset* that turns them into Unix time normally comes from
+the log entry that opens the generation. But `copy_to`, `replicate` and a download write each entry
+anew, so a Monday's training that is copied on Friday would be dated Friday. The offset of a copied
+generation therefore comes from what is copied unchanged: the time in a commit, the time of the
+run's creation, or else the generations around it.
 """
 
 from __future__ import annotations
@@ -42,11 +44,11 @@ def own_offset_s(repository: Repository, attempt: Attempt, first: CommitEntry) -
 
 
 def place_copied(attempts: Iterable[Attempt], until_s: float = math.inf) -> None:
-    """Set `offset_s` of the copied ones among consecutive generations, oldest first.
+    """Set `offset_s` of each copied generation. `attempts` are consecutive, oldest first.
 
-    One without a date adjoins the rest of its launch, or else the launch before it. Each ends
-    before the next begins and before the Unix time `until_s`, so that no time is cut off if the
-    clocks of two sites differ.
+    A generation without a date is placed next to the rest of its launch, or else the launch before
+    it. Each ends before the next begins and before the Unix time `until_s`, so that no time is cut
+    off if the clocks of two sites differ.
     """
     groups = _by_clock([attempt for attempt in attempts if attempt.begin_s])
     offsets_s = [min(_dates(group), default=None) for group in groups]
@@ -133,13 +135,16 @@ def _end_s(attempt: Attempt) -> float:
 
 
 def _has_own_step(attempt: Attempt, step: int) -> bool:
-    """A continued generation repeats steps from its predecessor's journal, with their times."""
+    """Return True if this generation has computed `step` itself.
+
+    A continued generation repeats steps from its predecessor's journal, with their times.
+    """
     repeated = attempt.number(CONTINUED, "steps") or 0
     return bool(attempt.steps) and step > attempt.generation.base_step + repeated
 
 
 def _step_end_s(attempt: Attempt, step: int) -> float:
-    """Return when a step ended. An outline lacks the earlier steps, which are interpolated."""
+    """Return when a step ended. Steps before those that `attempt` holds are interpolated."""
     if not _has_own_step(attempt, step):
         return attempt.begin_s
     if index := bisect.bisect_right(attempt.steps, step):

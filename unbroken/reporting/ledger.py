@@ -1,4 +1,10 @@
-"""The time ledger: every second of a run is productive or has a cause."""
+"""The time ledger: every second of a run is either productive or lost to one of `CAUSES`.
+
+`unbroken report` and the dashboard show it. For example, a crash at step 120 with a resume from
+step 100 is one `Incident`. It costs detection, a restart, a restore and 20 recomputed steps. A step
+*survives* if no later resume went back before it. The effective training time ratio (ETTR) is the
+productive share of the wall time. Start at `account`.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +109,7 @@ class Incident(Struct, frozen=True, kw_only=True):
     is_corruption: bool = False
     """Whether it is the rollback after a silent data corruption."""
     stages_s: dict[str, float] = {}
-    """See `restart_stages`."""
+    """The seconds in each stage of the launcher's restart (`restarts.STAGES`), if there was one."""
     is_pause: bool = False
     """Whether the job was stopped from outside or has ended, and a later launch went on from that
     very step. Pages and tables list it apart from the incidents.
@@ -245,7 +251,7 @@ def account(
 ) -> Ledger:
     """Build the ledger of consecutive generations.
 
-    Without `per_step`, their steps are checkpoints at any distance.
+    Pass `per_step=False` if the attempts list only checkpoints, which may be many steps apart.
     """
     first, last = attempts[0], attempts[-1]
     start_s = (
@@ -254,6 +260,7 @@ def account(
         or first.begin_s + first.offset_s
     )
     book, incidents = _Book(start_s, max(map(_end_s, attempts)), per_step), []
+    # A generation's steps survive up to the lowest step from which a later one has resumed.
     later_bases = [attempt.generation.base_step for attempt in attempts[:0:-1]]
     surviving = list(itertools.accumulate(later_bases, min, initial=sys.maxsize))[::-1]
     book.start(first, "startup")
@@ -326,7 +333,7 @@ def _book_incident(
     warm_up_s = book.train(attempt, survives_to, cause)
     lost_s[cause] += warm_up_s
     stopped = before.events[STOPPED.name].facts if STOPPED.name in before.events else {}
-    # A stop for a restart is the launcher's, and one with a cause is the scheduler's.
+    # The launcher's stops record "restart", and the scheduler's record "cause".
     is_by_hand = kind == "stop" and not (stopped.get("restart") or stopped.get("cause"))
     return Incident(
         time=to_utc(at_s),
@@ -457,7 +464,7 @@ class _Book:
     ) -> None:
         """List the losses of ranks that the others trained through.
 
-        Each is charged with the delays until the next.
+        Each loss is charged with the regrouping delays until the next loss.
         """
         absent: set[int] = set()
         for step, events in sorted(attempt.regroups.items()):
@@ -578,7 +585,7 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
         return "failure", "nodes joined or left"
     if CLOSED.name in before.events and not after.number(START, "attempt"):
         return "stop", "the script ended"
-    # Its writer records no ends.
+    # Older versions and `Store` record neither the attempt nor an orderly end.
     if before.number(START, "attempt") is None and before.last_step == after.generation.base_step:
         return "stop", "cause not recorded; no recorded step was lost"
     return "failure", _NO_CAUSE
@@ -645,9 +652,10 @@ def _skip_notes(attempts: Sequence[Attempt], surviving: Sequence[int]) -> list[s
 
 
 def _overhead(attempts: Sequence[Attempt]) -> tuple[float | None, list[str]]:
-    """Return the metered share and its note, with the first seconds of each start apart.
+    """Return unbroken's share of the training thread's time, and a note about it.
 
-    They include the first writes to the snapshots' memory, which a longer run does not repeat.
+    The first seconds of each start are counted apart. They include the first writes to the
+    snapshots' memory, which a longer run does not repeat.
     """
 
     def total(name: str) -> float:
@@ -701,6 +709,9 @@ def _by_step(seconds: Mapping[int, float], steps: NDArray[np.int64]) -> NDArray[
 
 
 def _local_median(values: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Follow lasting changes of the step time, such as a longer sequence length."""
+    """Return the median of each value's block of neighbours.
+
+    Unlike one median, this follows lasting changes of the step time, such as a longer sequence.
+    """
     blocks = np.array_split(values, math.ceil(len(values) / _NEIGHBOURS))
     return np.concatenate([np.full_like(block, np.median(block)) for block in blocks])

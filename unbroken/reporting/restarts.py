@@ -1,4 +1,7 @@
-"""Divide the launcher's restarts into stages, and say what hot standbys would have saved."""
+"""Divide the launcher's restarts into stages, and say what hot standbys would have saved.
+
+The ledger stores the stages with each incident, and adds their means to its notes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Find the runs below a folder or a prefix of a bucket."""
+"""Find the runs below a folder or a prefix of a bucket.
+
+`unbroken status`, `report` and `dashboard` use this when they are given a folder of many runs.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""What the launchers of a job with a budget have counted, in the folder of its first training.
+"""The device-hours that a job with `--budget` has used, as its launchers have counted them.
 
-The ledger sees only the ranks of one run. This count also has the spares, the other trainings of an
-attached command, and the time between them.
+`cluster/launcher/budget.py` stores the count in the folder of the job's first training. The ledger
+sees only the ranks of one run. This count also has the spares, the other trainings of an attached
+command, and the time between them.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ class Spending(Struct, frozen=True, kw_only=True):
 
     Attributes:
         spare_hours: The part of `hours` on nodes without ranks.
-        price, budget: Those of the last launch. The price applies to all hours.
+        price, budget: The last launch's settings. The price applies to all hours.
         is_alerted: The alert about this budget has been sent.
-        is_stopped: The last launch has stopped because of it.
+        is_stopped: The last launch has stopped because the budget was spent.
     """
 
     time_s: Annotated[float, Meta(ge=0, le=1e11)] = 0.0

@@ -1,4 +1,8 @@
-"""The present state of a run, read from its folder alone.
+"""The present state of a run, read from its folder alone, for `unbroken status` and the dashboard.
+
+`read_status` combines the commit log, the newest journal, the *lease* and the *board*. The
+coordinator renews the lease while it lives, and publishes its progress there. On the board, the
+launcher posts what the job waits for and which parts it has left out.
 
 Only the ends of one journal are read, however long it is.
 """
@@ -65,8 +69,8 @@ class Status(Struct, frozen=True, kw_only=True):
     """A run as its folder shows it.
 
     Attributes:
-        hosts, node_names: Those of the first nodes.
-        tiers: May have "memory", "local disks", "disk", "copy" and "archive".
+        hosts, node_names: The host names and the node names of the job's first nodes.
+        tiers: The newest snapshot in "memory", "local disks", "disk", "copy" and "archive", if any.
         step_age_s: The time since the last step ended.
         lag: Why a running job's memory snapshots or step records stay behind.
         late: Who holds up a running job.
@@ -162,8 +166,8 @@ def read_status(
     """
     board = read_board(repository.tier, now_s)
     status = _read_run(repository, lease, now_s, total_steps, attempt)
-    # A full disk still lets the lease be overwritten. The agent outlives a launcher that has given
-    # up.
+    # The lease also holds a board, and can be overwritten even on a full disk. Ignore that board if
+    # the launcher has given up, because the agent outlives it.
     if (
         board.waiting is None
         and status.gave_up is None
@@ -174,7 +178,8 @@ def read_status(
     # Only our launcher replaces the board, and the run may have gone on under torchrun.
     if status.step_age_s is not None and now_s - status.step_age_s > board.time_s:
         board = msgspec.structs.replace(board, stopped_by="")
-    # No worker reports to the agent then, which only stays for as long as the launcher does.
+    # With snapshots turned off, no worker reports to the agent. The agent stays as long as the
+    # launcher does, so its lease tells whether the job is running.
     if status.gave_up is None and any(part.level == "snapshots" for part in board.step_downs):
         is_live = lease is not None and _is_live(lease, now_s)
         status = msgspec.structs.replace(
@@ -278,7 +283,7 @@ def _read_run(
         state = "stopped"
         detail = "all steps are done" if step == total_steps else "the script ended"
     elif not is_live:
-        # Older versions and `Store` do not.
+        # Older versions and `Store` record neither the attempt nor an orderly end.
         records_end = attempt.number(START, "attempt") is not None
         is_orderly = lease is None and not records_end and step == durable
         state, detail = (
@@ -362,7 +367,7 @@ def _failure_left(events: dict[str, EventRecord]) -> CopyFailure | None:
 
 
 def _spending(repository: Repository, stepped_s: float | None) -> Spending | None:
-    """A launch without a budget may have continued the job since it was stopped."""
+    """Read the spending, and clear `is_stopped` if a launch without a budget has trained since."""
     spending = read_spending(repository.tier)
     if spending is not None and stepped_s is not None and stepped_s > spending.time_s + 1:
         return msgspec.structs.replace(spending, is_stopped=False)

@@ -1,5 +1,8 @@
 """Read when things happened in a run, from its commit log and journals.
 
+`AttemptReader` reads whole journals, for the ledger. `outline_of` reads only the ends of one, for
+the status.
+
 Journal times are monotonic, and each generation may run on another host. The log entry that opens a
 generation has the UTC time of its first journal line, which puts all generations on one axis.
 `copied_times` dates the generations whose entries a copy has written anew.
@@ -102,7 +105,8 @@ class _CopiedEntries:
     """Recognises the generations whose log entries a copy has written.
 
     A copy writes the entries of its new generations, and then a commit that has kept its own time.
-    In an original log, that time lies between the opening of its generation and its own entry.
+    In an original log, a commit's time lies between the times of the entry that opens its
+    generation and of its own entry. A time outside that range proves a copy.
     """
 
     def __init__(self, repository: Repository) -> None:

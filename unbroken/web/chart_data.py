@@ -1,4 +1,4 @@
-"""The points that the dashboard's script draws.
+"""The points of the dashboard's charts, which `server` sends to the page's script as JSON.
 
 An answer's size depends on the width of a chart, not on the size of the run.
 """
@@ -29,7 +29,9 @@ Range = tuple[float, float]
 
 
 class Line(Struct, frozen=True, omit_defaults=True):
-    """If the points are denser than the chart, `y` is their median, and `low` and `high` are their
+    """One line of a chart.
+
+    If the points are denser than the chart, `y` is their median, and `low` and `high` are their
     extremes.
     """
 
@@ -77,7 +79,7 @@ class Panel(Struct, frozen=True):
 
 
 class MetricChoice(Struct, frozen=True, kw_only=True):
-    """The metrics whose names contain `search`, starting with `first`.
+    """What a request asks to see: the metrics whose names contain `search`, with `first` on top.
 
     `zoom` overrides `last_steps`.
     """
@@ -145,7 +147,7 @@ def overlay_panel(histories: Mapping[str, History], choice: MetricChoice) -> Pan
         )
         for name in names[: choice.limit]
     ]
-    # A chart with one line has no legend.
+    # A chart with one line has no legend, so the note names its run.
     only = terminal_safe(next(iter(histories))) if len(histories) == 1 else ""
     return Panel(axis, shown, charts, more=len(names) - len(charts), note=only)
 

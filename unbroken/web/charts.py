@@ -1,4 +1,4 @@
-"""SVG charts.
+"""SVG charts that are drawn in Python, for the HTML reports and the dashboard's timeline.
 
 Positions are percentages, so a chart fits any width without a script and its text keeps its size.
 """

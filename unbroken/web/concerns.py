@@ -1,4 +1,9 @@
-"""Decide whether a run needs a person, and say what to do. The decision is pure."""
+"""Decide whether a run needs a person, and say what to do.
+
+The dashboard, the overview of many runs and the Prometheus metrics all call `concerns_of`. It adds
+to `reporting/concerns.py` what needs the run's history or its nodes' health, such as a crash loop
+or a failing node. The functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -170,7 +175,7 @@ def _about_corruption(view: View, ledger: Ledger, nodes: Sequence[Node]) -> Iter
 def _about_nodes(view: View, status: Status, nodes: Sequence[Node]) -> Iterator[Concern]:
     """Cover every node that the page shows as failing or suspect.
 
-    A fault outlives the node's part in the job, and the job.
+    A faulty node still needs repair after it has left the job, or after the job has ended.
     """
     in_use = [node for node in nodes if node.is_member and status.state != "stopped"]
     idle = [node for node in nodes if not node.is_member or status.state == "stopped"]

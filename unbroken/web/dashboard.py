@@ -1,6 +1,7 @@
-"""The dashboard's page: whether to act, then the figures, the history, the nodes and the snapshots.
+"""Render the page that `unbroken dashboard` serves for one run.
 
-Its size is bounded.
+It shows whether to act, then the figures, the history, the nodes and the snapshots. Its size is
+bounded, however large the job is.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Follow every run below a folder. One that cannot be read does not hide the others."""
+"""Follow every run below a folder, with one `Watcher` each, for the overview of many runs.
+
+A run that cannot be read does not hide the others.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,16 @@ from unbroken.web.watcher import Options, Watcher
 
 POLL_S = 2.0
 IDLE_POLL_S = 15.0
-"""For the runs that are not live, and for the search for new ones."""
+"""The polling interval of the runs that are not live, and of the search for new runs."""
 
 
 @dataclass
 class _Member:
-    """The loader owns the watcher while it reads the history for the first time."""
+    """One run of the fleet. `place` is its folder and its lineage.
+
+    A thread holds `lock` while it updates the watcher. The loader thread holds it for the long
+    first read of the history, and `Fleet.update` skips the run meanwhile.
+    """
 
     place: tuple[str, str]
     watcher: Watcher

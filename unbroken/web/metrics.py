@@ -1,4 +1,4 @@
-"""A view as Prometheus metrics.
+"""Export a run's `View` as Prometheus metrics, which the dashboard serves at `/metrics`.
 
 Labels come from fixed lists, so the number of series does not grow with the job.
 """

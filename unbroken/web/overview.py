@@ -1,6 +1,7 @@
-"""Order many runs by their need for a person, and add up what they have lost.
+"""Order many runs by their need for a person, and add up the GPU-hours that they have lost.
 
-The functions are pure.
+Given a folder of runs, the terminal commands (`cli/many_runs.py`) and `overview_page` show the
+result. The functions are pure.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _STATES = (
 _MAY_BE_THE_NODE = ("device", "device_hang", "node", "unknown")
 """The causes that count for the node where they happened.
 
-Any other counts only if the launcher has traced it to a part.
+Any other cause counts only if the launcher has traced it to a device or a node.
 """
 
 

@@ -1,4 +1,7 @@
-"""Self-contained HTML files for a run and for a sweep. They contain no script and load nothing."""
+"""The HTML files of `unbroken report --html` and of `unbroken simulate --sweep`.
+
+They are self-contained: they have no script and load nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""A run's metrics, in bounded memory.
+"""Keep a run's loss, step time and logged metrics in bounded memory, for the charts.
 
-When that is used up, old points are thinned in a way that keeps every spike.
+A `Watcher` passes each journal record to `Metrics.observe`. Beyond `MAX_POINTS`, old points are
+thinned to the minimum, median and maximum of each stretch of steps, so that spikes stay visible.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from unbroken.core.journal.records import BeginRecord, EventRecord, Record, Step
 LOSS, STEP_TIME = "loss", "step time (s)"
 MAX_SERIES = 64
 MAX_POINTS = 3_000_000
-"""For all series together. A point takes 32 bytes."""
+"""The limit for all series together. A point takes 32 bytes."""
 EXACT_POINTS = 4096
 """The newest points of a series, which are never thinned."""
 _LARGEST = 1e300
@@ -65,7 +66,8 @@ class Series:
         """
         old, recent = self.points[:-exact], self.points[-exact:]
         if len(old):
-            # A power of two, so that later stretches contain earlier ones.
+            # A stretch has over 6 points on average, of which 3 stay. Its width is a power of two,
+            # so that the stretches of a later call contain those of this one.
             width = 1 << int(np.ptp(old[:, 0]) * 6 // len(old)).bit_length()
             self.points = np.concatenate(
                 [old[np.unique(_spread(old[:, 1], old[:, 0] // width, old[:, 2]))], recent]
@@ -98,7 +100,7 @@ class Metrics:
         self._step_time = Series()
         self._logged: dict[str, Series] = {}
         self._previous = (-1, 0.0)
-        # Of each generation's latest record. Events have no time of their own.
+        # The time of each generation's latest step or start. Events have no time of their own.
         self._times_s: dict[int, float] = {}
 
     def observe(self, generation: int, record: Record) -> None:
@@ -152,8 +154,8 @@ def curve_of(
     Args:
         points: The points of a `Series`.
         survives_to: The last surviving step of each generation. One that is not listed has none.
-        rolled_back: The generations whose later steps were computed again. Those of the others were
-            only journalled again.
+        rolled_back: The generations whose later steps were computed again. For any other
+            generation, training went on, and the next journal only repeats those steps.
         offsets_s: Turns each generation's times into Unix time, which is then the x. If None, the x
             is the step.
     """

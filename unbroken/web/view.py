@@ -1,4 +1,7 @@
-"""Everything that the pages and the metrics show about a run at one moment."""
+"""Everything that the pages and the Prometheus metrics show about a run at one moment.
+
+A `Watcher` builds a new, frozen `View` at each update, so request threads need no lock.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +32,10 @@ NODE_STATES = ("failing", "suspect", "silent", "probation", "healthy", "unmonito
 
 
 class History(Struct, frozen=True, kw_only=True):
-    """What needs the whole journal.
+    """The part of a view that needs the whole journal: the ledger, the cost and the metrics.
 
-    `curve_of` describes `survives_to`, `rolled_back` and `offsets_s`.
+    `survives_to` has each generation's last surviving step, `rolled_back` the generations whose
+    later steps were computed again, and `offsets_s` what turns their times into Unix time.
     """
 
     ledger: Ledger

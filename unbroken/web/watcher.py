@@ -1,4 +1,4 @@
-"""Follow a run folder and produce views of it.
+"""Follow a run folder, and keep a `View` of it up to date for the dashboard.
 
 Each journal line is read once, and nothing is written.
 """
@@ -49,7 +49,7 @@ from unbroken.web.view import History, View
 
 POLL_S = 1.0
 MAX_BUSY_SHARE = 0.05
-"""The ledger of a long run is rebuilt so rarely that it takes this share of a core.
+"""The ledger of a long run is rebuilt rarely enough to take at most this share of a core.
 
 A failure rebuilds it at once.
 """
@@ -210,8 +210,9 @@ class _Run:
             health=health,
             last_step_s=last_step_s,
             stepped_s=self._stepped_s(status, newest, now_s) if has_steps(repository) else None,
-            # The monitors' own path is needed for a `health_dir`. This host may have mounted the
-            # run folder elsewhere.
+            # Try the run folder first, because this host may have mounted it at another path than
+            # the monitors have. The path that they report is needed if they write to a
+            # `health_dir`.
             telemetry=(Path(folder, NODES), Path(health.telemetry or Path(folder, NODES)))
             if health
             else (),
@@ -312,6 +313,10 @@ def _priced(ledger: Ledger, options: Options) -> History:
 
 
 def _problems(events: Iterable[EventRecord], status: Status) -> list[EventRecord]:
+    """Return the failed saves and copies that no later snapshot in their tier has superseded.
+
+    Damage and divergence have no tier, so they always remain.
+    """
     tiers = {
         SAVE_FAILED.name: "disk",
         POISONED.name: "disk",
