@@ -1,8 +1,9 @@
-"""The last checkpoints that are still being written while a script goes on after its training.
+"""Make readers of a run wait for its last checkpoint, which is written in the background.
 
-A script that then reads its run, as for an export, must not get an older step. Nor must its child,
-such as `unbroken export`. Only the script can repeat a write that has met an outage, so the child
-asks it to wait, through a socket that is named after the script's pid.
+A script goes on after its training while that write is in progress. If it then reads its run, as
+for an export, it must not get an older step. Nor must a child process, such as `unbroken export`.
+Only the script can repeat a write that has met an outage, so the child asks it to wait, through a
+socket that is named after the script's pid.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from collections.abc import Callable
 from unbroken.core.errors import GaveUp, describe
 
 _waits: dict[int, dict[str, Callable[[], None]]] = {}
-"""What waits for each write, by process and run. A forked child inherits none."""
+"""The function that waits for each write, by pid and run. The pid keeps forked children out."""
 
 _locks: dict[int, threading.RLock] = {}
 _CREDENTIALS = struct.Struct("iII")  # a peer's process, user and group
 
 
 def leave_write(run: str, wait: Callable[[], None]) -> None:
-    """Note a write that readers must `wait` for. Any thread may call that, one at a time."""
+    """Register a write in progress. Readers call `wait`, from any thread but one at a time."""
     pid = os.getpid()
     _waits.setdefault(pid, {})[run] = wait
     if pid in _locks:

@@ -14,7 +14,9 @@ A whole number of leaves; 100 B of metadata per chunk stays far below 0.1 %.
 """
 
 PACK_BYTES = 256 << 20
-"""A pack is closed at this size. It costs one fsync, and bounds the loss from one corrupt file."""
+"""A pack (a file of chunks) is closed at this size. It costs one fsync, and bounds the loss from
+one corrupt file.
+"""
 
 MAX_CHAIN = 64
 """Longest delta chain accepted when reading. Written chains are much shorter."""
@@ -64,7 +66,7 @@ NUM_SLOTS = 2
 """Memory slots per rank. One is written while the other stays READY (I4)."""
 
 MAX_SLOTS = 3
-"""If the host has room, a third lets memory snapshots go on during a write or a peer copy."""
+"""If the host has room, a third slot lets memory snapshots go on during a write or a peer copy."""
 
 MILESTONE_WAIT_S = 30.0
 """How long a rank with no free slot keeps a milestone's slot while the agent does not respond."""
@@ -75,8 +77,8 @@ skipped and that is reported.
 """
 
 GRACE_S = 25.0
-"""Slurm and Kubernetes kill everything 30 s after their signal: by then the agent must have written
-what workers left in memory.
+"""The time for a stop. Slurm and Kubernetes kill everything 30 s after their signal, and by then
+the agent must have written what the workers left in memory.
 """
 
 RESCUE_S = 60.0
@@ -97,7 +99,7 @@ its own copy.
 """
 
 RESCUE_ANSWER_S = 10.0
-"""A rank that has not checked its state by then counts as absent.
+"""In a rescue, a rank that has not checked its state within this time counts as absent.
 
 It may be stopped, or hold the GIL.
 """
@@ -106,7 +108,8 @@ WARD_SILENT_S = 2.0
 """After a failure, a node stands in for another one whose agent is silent for this long."""
 
 LEAVE_WAIT_S = 10.0
-"""Slot wait when a single-process run leaves its loop early.
+"""How long a periodic snapshot may wait for a slot, and so may that of a single-process run that
+leaves its loop early.
 
 Without that snapshot, finished steps would be recomputed.
 """
@@ -115,7 +118,7 @@ CONNECT_TIMEOUT_S = 20.0
 """A trainer waits this long for a new agent to answer; a cold start of the agent takes 0.3 s."""
 
 REPLY_TIMEOUT_S = 120.0
-"""Any single answer of the agent, except waiting for a drain."""
+"""The timeout for one answer of the agent, unless the request waits for a snapshot's write."""
 
 TASK_NEWS_S = 5.0
 """Interval between progress reports while a checkpoint is restored from a copy."""
@@ -178,7 +181,7 @@ The list and its positions take 128 MB each. For more, use a subset.
 """
 
 MAX_DATASETS = 256
-"""Data sets in one mixture: all of them stand in the run metadata, which travel as one message."""
+"""Data sets in one mixture: the run's metadata lists them all, and must fit one message."""
 
 MAX_SHARES = 1 << 30
 """Sum of a mixture's integer weights. Its product with the batch size must fit in int64."""
@@ -196,7 +199,7 @@ MAX_DESCRIPTION_CHARS = 4000
 """Length of an error description, which must fit messages and journal lines."""
 
 VERDICT_TIMEOUT_S = 30.0
-"""Ranks that have not voted on a failed step by then are hung or have applied it."""
+"""Ranks that have not voted on a failed step within this time are hung or have applied it."""
 
 REPLACE_WAIT_S = 5.0
 """How long surviving ranks wait for the launcher's decision.
@@ -312,8 +315,8 @@ MAX_SKIPPED_WINDOWS = 16
 
 MAX_DOUBT_STEPS = 128
 MAX_CHECKS_BACK = 4
-"""Outside `Run`, `verify` explains a mismatch within so many steps, and goes back by at most so
-many checks before it.
+"""Limits of the option `verify` outside `Run`: the steps that it may take to explain a mismatch,
+and the earlier checks that its rollback may go back over.
 """
 
 MAX_RANKS_READ = 64

@@ -82,7 +82,7 @@ class SystemNonces:
 
 
 class Tier(Protocol):
-    """Named objects under one root.
+    """A place that stores named objects, such as a run folder or a bucket.
 
     Paths are relative, '/'-separated, checked against escaping the root.
 
@@ -92,7 +92,7 @@ class Tier(Protocol):
     """
 
     def create(self, path: str, parts: Iterable[Buffer]) -> int:
-        """Put-if-absent, durable on return; bytes written.
+        """Create an object unless it exists, and return its size once it is durable.
 
         The concatenation of `parts` is the object.
         """

@@ -1,8 +1,9 @@
 """Digests of chunks and pieces, and the state and rank roots built from them.
 
-Up to LEAF_BYTES, a digest is plain BLAKE3. Beyond that it is the BLAKE3 of a tag and the leaf
-digests. Leaves on different ranks can therefore be hashed separately, and a chunk that holds a
-whole piece has that piece's digest. One pass, 6-8 GB/s per core.
+Up to LEAF_BYTES, a digest is plain BLAKE3. Longer data is cut into *leaves* of that size, and its
+digest is the BLAKE3 of a tag and the leaves' digests. Leaves on different ranks can therefore be
+hashed separately, and a chunk that holds a whole piece has that piece's digest. Hashing takes one
+pass, at 6-8 GB/s per core.
 """
 
 from __future__ import annotations
@@ -81,20 +82,18 @@ def _encode_form(
     global_shape: tuple[int, ...] | UnsetType,
     offsets: tuple[int, ...] | UnsetType,
 ) -> bytes:
-    """Most pieces share this part with many others."""
+    """Encode a piece's dtype, shape and place. It is cached, because many pieces share them."""
     place = () if offsets is UNSET or global_shape is UNSET else (global_shape, offsets)
     return _with_lengths([dtype, *(",".join(map(str, numbers)) for numbers in (shape, *place))])
 
 
 def state_root(pieces: Iterable[tuple[Piece, str]]) -> str:
-    """Root over the logical restored pieces, given as (piece, digest) in any order; others are
-    skipped.
+    """Return the digest of the state that all ranks share, from (piece, digest) pairs in any order.
+    Only pieces with the scope "logical" and the role "restored" count.
     """
     return _root(_STATE, (p for p in pieces if p[0].scope == "logical" and p[0].role == "restored"))
 
 
 def rank_root(pieces: Iterable[tuple[Piece, str]]) -> str:
-    """Root over one rank's own restored pieces, given as (piece, digest) in any order; others are
-    skipped.
-    """
+    """Like `state_root`, for the restored pieces that belong to one rank alone."""
     return _root(_RANK, (p for p in pieces if p[0].scope == "rank" and p[0].role == "restored"))

@@ -1,4 +1,4 @@
-"""Detect NaN and infinity from bit patterns.
+"""Detect NaN and infinity in a snapshot's bytes, so that a diverged state is not committed.
 
 Ignoring the sign, a float's pattern grows with its value, followed by infinity and then NaN. The
 signed and unsigned integer maxima of a block therefore decide exactly, without warnings or
@@ -16,7 +16,7 @@ from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
 
 _FEW_BYTES = 4096
-"""For so few, the calls into NumPy would take most of the time."""
+"""Data up to this size is first checked without NumPy, whose calls would take most of the time."""
 
 _BLOCK_BYTES = 1 << 20
 """Each block is read twice, so it must fit in the CPU's cache.
@@ -38,7 +38,7 @@ created, such as a table with gaps or uninitialised memory.
 """
 
 PACKED = "packed"
-"""The value of `captured` for a tensor whose floating dtype only carries other bits, as 4-bit
+"""The value of `Piece.captured` for a tensor whose floating dtype only carries other bits, as 4-bit
 weights do under FSDP.
 """
 

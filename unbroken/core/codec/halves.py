@@ -1,8 +1,12 @@
 """Convert float32 to bfloat16 or float16 bit-exactly, without torch.
 
-Rounds to nearest even, overflows to infinity and keeps float16 subnormals. NaN follows torch on
-x86: 0xFFFF in bfloat16, and a quiet NaN with sign and upper payload in float16. A copy with another
-device's NaN does not match. CPU time per GB of float32: 0.2 s for bfloat16, 0.5 s for float16.
+Mixed-precision training holds float32 *master* weights and a half-precision *copy*. A checkpoint
+stores only the master, and a load recomputes the copy (`store/packs/derived.py`).
+
+The conversion rounds to nearest even, overflows to infinity and keeps float16 subnormals. NaN
+follows torch on x86: 0xFFFF in bfloat16, and a quiet NaN with sign and upper payload in float16. A
+copy with another device's NaN does not match. CPU time per GB of float32: 0.2 s for bfloat16, 0.5 s
+for float16.
 """
 
 from __future__ import annotations

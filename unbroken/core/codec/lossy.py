@@ -2,7 +2,8 @@
 
     dtype u8, then the chunk as `core.codec.quantised` makes it
 
-Codec 4 is self-contained and codec 5 is a delta. A chunk records its dtype, so decoding needs only
+A chunk is a run of a checkpoint's bytes. Codec 4 is self-contained, and codec 5 is a delta from a
+*base*, the same range in the previous checkpoint. A chunk records its dtype, so decoding needs only
 the chunk and its base. The digest covers the decoded bytes; the commit records the quantisation
 error.
 """
@@ -91,7 +92,7 @@ class Layer(NamedTuple):
     def apply(self, target: memoryview, room: Room) -> None:
         """Decode into the target, like `planes.Unpacked`. The target is unchanged on error."""
         base = bytes(target) if self.codec in NEEDS_BASE else None
-        # Safe: what then is there has not the digest, and who looks finds out why.
+        # After an error the target fails its digest check, which reports the damage.
         with suppress(ValueError):
             target[:] = memoryview(decode(self.codec, self.stored, len(target), base)).cast("B")
 
@@ -107,13 +108,13 @@ def unpack(codec: int, stored: Buffer, size_bytes: int, room: Room) -> planes.Un
 
 
 class Meter:
-    """Measures errors chunk by chunk."""
+    """Measures how far quantised tensors are from the exact ones, chunk by chunk."""
 
     def __init__(self, scheme: str) -> None:
         self._scheme = scheme
         self._num = 0
         self._errors = self._values = self._largest = 0.0
-        self._worst = self._top = 0.0  # of the tensor under way
+        self._worst = self._top = 0.0  # the current tensor's largest error and value
         self._last = ""
 
     def add(self, name: str, dtype: str, exact: Buffer, restored: Buffer) -> None:

@@ -1,4 +1,4 @@
-"""Validate metrics and encode them for the journal.
+"""Validate the metrics that a training loop logs, and encode them for the journal.
 
 JSON has no NaN or infinity, so those are wrapped.
 
@@ -59,7 +59,7 @@ def check_name(name: object) -> None:
 
 
 def with_valid_names(metrics: Mapping[str, Any]) -> dict[str, Any]:
-    """Leave out what `check_name` refuses. A trainer's log was not written for the journal."""
+    """Silently drop the names that `check_name` refuses, for the logs of a trainer."""
     return {name: value for name, value in metrics.items() if _is_valid_name(name)}
 
 
@@ -152,7 +152,7 @@ class MetricFilter:
                 self._warn("", f"metric {name!r}: {limit}; log fewer, or under shorter names")
 
     def _warn(self, name: str, reason: str) -> None:
-        # A script may put the step into its names.
+        # The warnings are limited, because a script may put the step into its names.
         if self._warns and name not in self._named and len(self._named) < _MAX_WARNINGS:
             self._named.add(name)
             logger.warning(f"the journal leaves out {reason}.")

@@ -4,10 +4,11 @@ and compress each with zstd.
     width u8, then for each plane: mode u8 (0 as it is, 1 zstd, 2 one value), length u32, bytes;
     then trailing bytes
 
-The low bytes of trained values look random and the high bytes hardly vary, so planes separate what
-compresses from what does not. Deltas are integer differences of bit patterns, zigzag-encoded so
-that small ones have zero high bytes. The entropy of a sample selects the codec. Planes rarely
-repeat, so zstd's match search is minimised unless a trial shows that it helps.
+Plane k holds byte k of every number, so float32 has four planes. The low bytes of trained values
+look random and the high bytes hardly vary, so planes separate what compresses from what does not.
+Deltas are integer differences of bit patterns, zigzag-encoded so that small ones have zero high
+bytes. The entropy of a sample selects the codec. Planes rarely repeat, so zstd's match search is
+minimised unless a trial shows that it helps.
 
 Scratch memory is three times the chunk.
 """
@@ -29,9 +30,9 @@ IDENTITY = 0
 PLANES = 1
 DIFFERENCE = 2
 XOR = 3
-"""The registry of codecs: the numbers that files hold.
+"""The codec numbers, which are stored in checkpoints.
 
-Those that lose something are in `core.codec.lossy`.
+The two lossy codecs are implemented in `core.codec.lossy`.
 """
 
 QUANTISED, QUANTISED_DIFFERENCE = 4, 5
@@ -223,7 +224,7 @@ def unpack(codec: int, stored: Buffer, size_bytes: int, room: Room) -> Unpacked:
         _read_plane(one, size_bytes // parsed.width, room.decompressor) for one in parsed.planes
     ]
     while len(planes) > 1 and isinstance(planes[-1], int) and not planes[-1]:
-        planes.pop()  # zeros, as the highest ones of small differences are
+        planes.pop()  # the high planes of small differences are all zero, and need no work
     return Unpacked(codec, parsed.width, planes, parsed.rest)
 
 

@@ -61,6 +61,8 @@ Codes = npt.NDArray[np.uint8]
 
 
 class _Way(NamedTuple):
+    """How one tensor is quantised."""
+
     dtype: str
     scheme: str
     domain: str
@@ -94,10 +96,10 @@ def quantise(
 ) -> Quantised:
     """Encode little-endian elements.
 
-    `base`: as the checkpoint before is restored, of the same size; without one it is no difference.
-
-    Where that would save nothing the elements are kept as they are, with bound 0. ValueError for a
-    dtype that is not in DTYPES. Cost: some 15 s of CPU time per GB of float32.
+    `base` is the same data as decoded from the previous checkpoint. Without a base of equal size,
+    the values are quantised instead of their deltas. If quantising saves nothing, they are stored
+    exactly, with bound 0. Raises ValueError for a dtype that is not in DTYPES. Costs about 15 s of
+    CPU time per GB of float32.
     """
     width = _width(dtype, len(data))
     if base is None or len(base) != len(data):
@@ -141,9 +143,10 @@ def quantise(
 
 
 def restore(stored: Buffer, dtype: str, size_bytes: int, base: Buffer | None = None) -> bytes:
-    """The elements, each within the bound.
+    """Decode the result of `quantise`. Each element is within the stored error bound.
 
-    ValueError unless `stored` is what `quantise` makes of `size_bytes` such bytes with that base.
+    Raises ValueError unless `stored` is what `quantise` makes of `size_bytes` such bytes with that
+    base.
 
     Nothing larger than the result is allocated for what `stored` claims. Cost: some 4 s of CPU time
     per GB of float32.
@@ -258,7 +261,7 @@ def _rounded(values: Floats, old: Floats | None, way: _Way) -> tuple[Floats, npt
 def _scale_type(
     raw: planes.Numbers, old: planes.Numbers | None, way: _Way
 ) -> np.dtype[np.floating]:
-    """float32, unless a block's scale would be lost or overflow in it."""
+    """Return the dtype of the scales: float32, or float64 if a scale is out of float32's range."""
     for start in range(0, len(raw), _SLAB):
         before = None if old is None else floats(old[start : start + _SLAB], way.dtype)
         scales = _scales(
@@ -302,7 +305,7 @@ def _codes(rounded: Floats, scales: Floats, way: _Way) -> Codes:
 
 
 def _decode(codes: Codes, scales: Floats, old: planes.Numbers | None, way: _Way) -> planes.Numbers:
-    """Bit patterns of the elements."""
+    """Return the bit patterns of the elements that the codes stand for."""
     if way.scheme == "fp8":
         numbers = _FP8[codes]
     elif way.domain == "root":

@@ -3,8 +3,8 @@
 The effective limit is the lowest among this group and its visible ancestors. Reclaimable page cache
 counts as free; otherwise a container that has just written a checkpoint would look full.
 
-enroot shows only the task's own group, and Slurm's limit is on one above it. That limit is
-therefore read from Slurm's variables.
+The container runtime enroot shows only the task's own group, and Slurm's limit is on one above it.
+That limit is therefore read from Slurm's variables.
 """
 
 from __future__ import annotations
@@ -127,9 +127,7 @@ def _parse_groups(root: str, membership: str) -> dict[str, tuple[str, str]]:
 
 
 def _upwards(mount: str, group: str) -> Iterator[str]:
-    """Our group's folder and all above it; a group that lies outside of what is mounted here is
-    skipped.
-    """
+    """Yield the folders of a group and its ancestors, apart from those that are not mounted."""
     parts = [part for part in group.split("/") if part not in ("", ".", "..")]
     for length in range(len(parts), -1, -1):
         folder = os.path.join(mount, *parts[:length])
@@ -157,11 +155,11 @@ def _granted_memory(folder: str) -> tuple[int, int] | None:
         or _slurm("MEM_PER_CPU") * _slurm("CPUS_ON_NODE")
         or _slurm("MEM_PER_GPU") * _slurm("GPUS_ON_NODE")
     )
-    # Only the root of version 1 has that file, and its usage is the host's.
+    # Only the root group of cgroups v1 has `release_agent`, and it counts the whole host's usage.
     if not megabytes or os.path.exists(os.path.join(folder, "release_agent")):
         return None
     limit, used = megabytes << 20, _used_bytes(folder)
-    if used is None or used > limit:  # this cluster does not enforce it
+    if used is None or used > limit:  # this cluster does not enforce the limit
         return None
     return limit, max(0, limit - used * max(1, _slurm("STEP_TASKS_PER_NODE")))
 

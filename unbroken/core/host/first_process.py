@@ -1,4 +1,4 @@
-"""Do the work of process 1 in a container.
+"""Act as init if `unbroken` is a container's process 1. `__main__.py` calls this first.
 
 The kernel gives that process every orphan, drops the signals that it has no handler for, and kills
 the container when it exits. This module has no slow import, because a signal is lost until it runs.
@@ -30,7 +30,7 @@ def continue_as_child() -> None:
         return
     while (code := _reap().get(child)) is None:
         info = signal.sigwaitinfo(awaited)
-        # A terminal has sent it to the child too, and a second Ctrl-C would kill the workers.
+        # The child gets a terminal's signals itself, and a second Ctrl-C would kill the workers.
         is_shared = info.si_signo in _FROM_KEYBOARD and info.si_code == _SENT_BY_KERNEL
         if info.si_signo != signal.SIGCHLD and not is_shared:
             os.kill(child, info.si_signo)

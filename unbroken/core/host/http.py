@@ -10,7 +10,7 @@ from urllib.parse import SplitResult
 
 
 class Answer(NamedTuple):
-    """`is_whole` is False if the body has ended early, or is longer than was asked for."""
+    """An HTTP response. `is_whole` is False if the body has ended early, or exceeds `max_bytes`."""
 
     status: int
     body: bytes

@@ -1,9 +1,9 @@
-"""End as an interrupted program does after Ctrl-C at a terminal, so that a shell's `&&` and loops
-stop.
+"""Make `unbroken run` die by SIGINT after Ctrl-C, so that a shell's `&&` and loops stop.
 
 A SIGINT from another program keeps the exit code of a stop. Only the signal's `si_code` tells the
 two apart, and Python's handlers do not get it. A terminal signals its whole foreground process
-group, so a small *witness* in that group keeps SIGINT blocked, and reads it when asked.
+group, so a small helper process in that group, the *witness*, keeps SIGINT blocked, and reads it
+when asked.
 """
 
 from __future__ import annotations

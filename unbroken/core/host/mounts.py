@@ -1,4 +1,4 @@
-"""Notice that a file system has been unmounted.
+"""Notice that a file system has been unmounted during a job, such as that of the run folder.
 
 Its paths then lead into the empty folder below the mount point. Reads find nothing, and writes
 succeed on the wrong disk, where the next mount hides them. Each process remembers the mount points

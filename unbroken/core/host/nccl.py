@@ -1,4 +1,4 @@
-"""NCCL's settings for RDMA, read from where NCCL reads them."""
+"""Read NCCL's RDMA settings, which decide how long a collective outlasts a dead link."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ NETWORK_FILE_SYSTEMS = (
     "afs",
     "virtiofs",
 )
-"""How the names of their types begin."""
+"""Prefixes of the type names of network file systems."""
 
 _STAT_FLAGS, _STAT_EXIT_STATUS = 6, 49
 _PF_EXITING = 4
@@ -653,7 +653,7 @@ def sync_directory(path: str) -> None:
 
 
 def heed_only(pid: int, ignored: Sequence[signal.Signals] = ()) -> None:
-    """Exit on SIGTERM only if `pid` sent it, and ignore the signals in `ignored`.
+    """Make this process exit on SIGTERM only if `pid` sent it, and ignore the signals in `ignored`.
 
     A signal to the whole job also reaches DataLoader workers, which the trainer needs to finish its
     step.
@@ -692,7 +692,7 @@ def heed_watchdog(fd: int) -> None:
     libc = ctypes.CDLL(None)
     libc.signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
     libc.signal.restype = ctypes.c_void_p
-    # A handler is called with its signal's number.
+    # A handler gets its signal's number, which `_exit` takes as the exit code.
     libc.signal(HANG_EXIT_CODE, ctypes.cast(libc._exit, ctypes.c_void_p))
 
 
@@ -713,7 +713,7 @@ def ignore_watchdog(fd: int) -> None:
         return
     _heeded.clear()
     faulthandler.unregister(DUMP_SIGNAL)
-    for sig in (DUMP_SIGNAL, HANG_EXIT_CODE):  # one may be on its way still
+    for sig in (DUMP_SIGNAL, HANG_EXIT_CODE):  # a signal may still be on its way
         ctypes.CDLL(None).signal(sig, ctypes.c_void_p(int(signal.SIG_IGN)))
 
 
@@ -757,7 +757,8 @@ def process_facts(pid: int) -> ProcessFacts:
 def destination(fd: int) -> tuple[int, int] | None:
     """Identify where a worker's output goes.
 
-    Pipes and terminals all count as one, because each worker has its own to the launcher's.
+    Pipes and terminals all count as one, and give None, because each worker has a separate one that
+    leads to the launcher's output.
     """
     found = os.fstat(fd)
     return None if stat.S_ISFIFO(found.st_mode) or os.isatty(fd) else (found.st_dev, found.st_ino)

@@ -18,8 +18,9 @@ MAX_ADDRESS_BYTES = 107
 
 
 def runtime_directory() -> str:
-    """Where sockets, locks and logs of agents lie: made with mode 0700 if missing; Refused if it is
-    not safely ours.
+    """Return the directory, creating it with mode 0700 if it is missing.
+
+    Raises Refused if it is a link, a file or another user's.
     """
     path = _writable_place()
     with contextlib.suppress(FileExistsError):

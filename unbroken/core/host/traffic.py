@@ -1,6 +1,6 @@
-"""What the TCP connections of other processes do, from the kernel's socket statistics.
+"""Read the TCP activity of workers, to tell a hang from a download or a dead link.
 
-/proc counts neither `send` nor `recv`.
+It comes from the kernel's socket statistics, because /proc counts neither `send` nor `recv`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterable, Iterator
 
 MIN_REPEATS = 3
-"""Of one packet. A busy network loses some too, but rarely the same one so often."""
+"""Retransmissions that mark a peer as silent. A busy network rarely loses one packet so often."""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -42,7 +42,7 @@ def tcp_bytes(pids: Iterable[int]) -> dict[int, int]:
 
 
 def unanswering_peer(pid: int) -> str:
-    """Return the address of a host to which a process keeps sending again, or ""."""
+    """Return the address of a host to which a process keeps retransmitting, or ""."""
     for _, record in _connections_of([pid]):
         family, num_repeats, address = _PEER.unpack_from(record)
         if num_repeats >= MIN_REPEATS:

@@ -1,4 +1,8 @@
-"""What another process has used so far, from /proc. A process that has exited has used nothing."""
+"""Read another process's use of CPU time, memory and I/O from /proc.
+
+The hang watchdog and the launcher use it to tell a busy worker from a stuck one. A process that has
+exited counts as having used nothing.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +88,7 @@ class TransferMeter:
         self._connections: dict[int, int] = {}
 
     def has_moved(self, pids: Sequence[int], now_s: float) -> bool:
-        """Return True if they have since the last call."""
+        """Return True if the processes have moved data since the last call."""
         files = {pid: _file_bytes(pid) for pid in pids}
         connections = tcp_bytes(pids)
         moved = growth(self._files, files) + growth(self._connections, connections)
@@ -101,7 +105,7 @@ def _file_bytes(pid: int) -> int:
     try:
         with open(f"/proc/{pid}/io", encoding="ascii") as file:
             counts = {name: int(count) for name, count in (line.split(":") for line in file)}
-        # Only the latter has the pages of mapped files.
+        # Only `read_bytes` counts the pages of mapped files.
         read = counts["rchar"] + counts["read_bytes"]
         return counts["wchar"] + read // READ_DISCOUNT
     except (OSError, ValueError, LookupError):

@@ -1,1 +1,1 @@
-"""Tools for living in the user's Python process: versions, frames and our own cost."""
+"""Helpers that run inside the user's Python process: version checks, frames and our own cost."""

@@ -1,4 +1,7 @@
-"""Tell why a `for` loop has dropped its generator."""
+"""Tell whether a script has left its training loop by `break` or by an exception.
+
+`follow` saves the state after a `break`, but not after an exception.
+"""
 
 from __future__ import annotations
 

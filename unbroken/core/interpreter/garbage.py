@@ -56,5 +56,8 @@ def _resume() -> None:
 
 @functools.cache
 def _resume_in_forks() -> None:
-    """A loader may fork its workers when it is asked for its state. They never leave the block."""
+    """Turn the collector on in forked children, which never leave `without_collections`.
+
+    A loader may fork its workers when it is asked for its state.
+    """
     os.register_at_fork(after_in_child=_resume)

@@ -13,7 +13,7 @@ def is_in_site_packages(path: str) -> bool:
 def is_installed(module: str, path: str) -> bool:
     """Return True for a module that pip has installed.
 
-    With `--target`, only the record beside it shows that.
+    After `pip install --target`, only a `.dist-info` folder beside the module shows that.
     """
     return is_in_site_packages(path) or _has_record(_search_folder(module, path))
 

@@ -1,4 +1,4 @@
-"""What a class says about its instances, without running any of its code."""
+"""Inspect the classes of a script's objects for state discovery, without running their code."""
 
 from __future__ import annotations
 

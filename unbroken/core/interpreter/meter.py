@@ -2,7 +2,7 @@
 
 Every hook that runs during training is wrapped in `metered`, and whatever it calls of the script or
 a library in `unmetered`. There is one meter, and not one for each run, because some hooks are
-older than any run.
+installed before any run is opened.
 
 Hooks count with their CPU time. Wall time would include the waits for the device and for slower
 ranks, which the script has too. A snapshot's stall counts with its wall time.

@@ -18,7 +18,7 @@ T = TypeVar("T")
 REPORT = "This is probably a bug in unbroken: please report it"
 
 TURNED_OFF = "turned_off"
-"""Names the note in which an agent tells a worker of it."""
+"""The name of the `Note` in which an agent tells a worker that a part has been turned off."""
 
 PACKAGE = os.path.abspath(os.path.join(__file__, "../../..")) + os.sep
 
@@ -30,7 +30,7 @@ class OptionalPart:
 
     Args:
         name: The subject of the warning, such as "hang detection".
-        is_own: Tells which errors count. The others pass through unchanged. By default all count.
+        is_own: Returns True for an error of unbroken. Others propagate. By default all are ours.
         on_off: Gets the explanation, and tells the user. By default it is logged as a warning.
         stays_on: An error ends only its own call, and `on_off` hears of each.
     """
@@ -89,7 +89,7 @@ def warn_of(text: str) -> None:
 
 
 def _place(error: Exception) -> str:
-    """Name the innermost line of this package."""
+    """Name the innermost line of unbroken in the error's traceback."""
     ours = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)

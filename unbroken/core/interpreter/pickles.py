@@ -1,6 +1,7 @@
 """Parse a pickle into a description without importing or calling anything.
 
-A class becomes a `Global`, and a call a `Made`.
+Unpickling a foreign checkpoint could run any code. Here a class becomes a `Global`, a call a `Made`
+and a dict a `Table`. Start at `describe_pickle`.
 
 This reads both `torch.save` files and DCP metadata. It supports the opcodes that protocols 2 to 5
 use for data, and raises Damaged for others. The input is untrusted: the description's size is
@@ -94,7 +95,7 @@ class _Machine:
         self._path = path
 
     def step(self, name: str, argument: Any) -> None:
-        """One opcode."""
+        """Apply one opcode to the stack."""
         stack = self.stack
         if name in _ARGUMENT:
             stack.append(argument)
@@ -267,7 +268,7 @@ def inner(value: Any) -> Iterator[Any]:
 
 
 def everything(value: Any) -> Iterator[Any]:
-    """A description and all within it, each object once."""
+    """Yield a description and everything within it. A shared container is visited once."""
     seen, waiting = set(), [value]
     while waiting:
         one = waiting.pop()

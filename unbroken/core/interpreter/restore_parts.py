@@ -2,8 +2,8 @@
 
     restore_value("the callback EarlyStopping", lambda: callback.load_state_dict(saved))
 
-If that call raises, the job stops with this name, unless `if_changed` has the word "lost". Code
-that is in no such call is as essential as the weights.
+If that call raises, the job stops with this name, unless the option `if_changed` has the word
+"lost". Restore code outside such a call cannot be left out, just like the weights.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TRAINING_DATA = StepDown("data", "the training data")
 """The position of a trainer's loader."""
 
 _runners: list[PartRunner] = []
-"""Empty outside a run that follows an external loop. Each part then runs, and its errors pass."""
+"""Empty unless a run follows a script's or trainer's loop. Errors then propagate unchanged."""
 
 
 def restore_value(name: str, action: Callable[[], object]) -> bool:

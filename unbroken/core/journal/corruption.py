@@ -14,7 +14,7 @@ from unbroken.core.journal.events import CORRUPTION, CORRUPTION_TRACED, EventTyp
 from unbroken.core.journal.records import EventRecord
 
 SILENT_CORRUPTION = "silent data corruption"
-"""Begins the text of every error about one.
+"""The text with which every error about a corruption begins.
 
 The launcher sees only that text, and must not take it for the loss of a peer.
 """
@@ -30,7 +30,7 @@ class Corruption(Struct, frozen=True, kw_only=True):
         verified_step: The last verified step. Every later snapshot was discarded.
         ranks: The ranks at fault. Empty if they could not be named.
         devices: The device of each of these ranks.
-        evidence: What named them.
+        evidence: How the ranks were identified.
         persistent: The fault recurred on the same device.
     """
 

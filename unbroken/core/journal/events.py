@@ -2,9 +2,9 @@
 
 Names and keys are stored, so they never change: see docs/format.md.
 
-A writer calls `ROLLBACK.record(step, {...})`, and mypy checks the facts. A reader compares
-`record.name` with `ROLLBACK.name`. It must tolerate missing and malformed facts, because any
-version may have written the journal.
+An event's *facts* are the dict of its details. A writer calls `ROLLBACK.record(step, {...})`, and
+mypy checks the facts. A reader compares `record.name` with `ROLLBACK.name`. It must tolerate
+missing and malformed facts, because any version may have written the journal.
 """
 
 from __future__ import annotations
@@ -203,6 +203,7 @@ POISONED = EventType[Reason]("poisoned")
 """The snapshot was rejected, because it holds values that are not finite."""
 MEMORY_ALTERED = EventType[Reason]("memory_altered")
 COLLECT_FAILED = EventType[Reason]("collect_failed")
+"""Old checkpoints could not be deleted. The new one is committed all the same."""
 PEER_COPY_FAILED = EventType[Reason]("peer_copy_failed")
 UNPROTECTED = EventType[Open]("unprotected")
 """The fields of `core.protocol.unprotected.Unprotected`."""
@@ -243,7 +244,7 @@ class Rescued(Duration):
 
 
 class NotRescued(Duration, Reason):
-    """Why a node could not save its part."""
+    """Why a node could not rescue its part of a step."""
 
 
 class Regrouped(TypedDict):

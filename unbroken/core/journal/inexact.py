@@ -1,4 +1,8 @@
-"""What is known against a resume, and how the journal stores it. See docs/format.md.
+"""Findings: reasons why a resumed run may differ from an uninterrupted one.
+
+For example, a value could not be restored, or a repeated step has another loss. The kind of finding
+decides whether the start trains on, and how the resume is graded. docs/format.md has the stored
+form.
 
 | The finding                   | The start                        | Its grade    |
 |-------------------------------|----------------------------------|--------------|
@@ -20,7 +24,7 @@ from unbroken.core.journal.records import EventRecord, Record
 from unbroken.core.options.permissions import Permission
 
 INEXACT_RESUME: Final = "inexact resume"
-"""Part of the storage format. Never reword it."""
+"""The phrase that marks a stored text as inexact. It is part of the format, so never reword it."""
 
 FINDINGS: Final = (DIVERGED.name, UNCHECKED.name, HALTED.name)
 """The names of the events that store a `Finding`."""
@@ -40,7 +44,7 @@ class Evidence(str, Enum):
 
 
 class Finding(Struct, frozen=True):
-    """One thing that is known against a resume.
+    """One reason why a resume is, or may be, inexact.
 
     Attributes:
         reason: A clause that names it, such as "`loader.table` could not be restored".
@@ -80,7 +84,7 @@ class Finding(Struct, frozen=True):
     def of_text(cls, text: str, evidence: Evidence = Evidence.CHANGED) -> Finding:
         """Read a stored text, such as one of a `BeginRecord`'s differences.
 
-        It has this `evidence` if it carries the phrase, and is a suspicion otherwise.
+        It has this `evidence` if it contains `INEXACT_RESUME`, and is a suspicion otherwise.
         """
         if INEXACT_RESUME not in text:
             return cls.suspected(text)
@@ -123,7 +127,7 @@ class Halt(Struct, frozen=True):
 
     @classmethod
     def among(cls, records: Iterable[Record]) -> Halt | None:
-        """Return the first one in a generation's records."""
+        """Return the first halt in a generation's records, or None."""
         for record in records:
             if isinstance(record, EventRecord) and record.name == HALTED.name:
                 facts = record.facts
@@ -144,5 +148,5 @@ class Halt(Struct, frozen=True):
 
 
 def is_inexact(texts: Iterable[str]) -> bool:
-    """Return True if any of a journal's texts carries the phrase."""
+    """Return True if any of a journal's texts contains `INEXACT_RESUME`."""
     return any(INEXACT_RESUME in text for text in texts)

@@ -1,4 +1,7 @@
-"""What the ranks had computed of a step when a failure ended it, as the journal stores it."""
+"""What the ranks had computed of a step when a failure ended it, as the journal stores it.
+
+The restart repeats that step, and compares its batch and loss with these to verify the resume.
+"""
 
 from __future__ import annotations
 

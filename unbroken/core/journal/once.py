@@ -1,4 +1,4 @@
-"""The rules for the keys of `run.once`, which all loop drivers share."""
+"""The keys of `run.once(key)`, which lets a script do something only once across restarts."""
 
 from __future__ import annotations
 

@@ -1,9 +1,12 @@
 """Immutable records that packages exchange and files store. Decoding validates types and bounds.
 
-Words: a *piece* is one named part of the state (JSON pointer, RFC 6901). A *logical* piece is the
-same whoever computes it and enters the state root; a *rank* piece belongs to one rank and enters
-that rank's rank root. An *extent* is a byte range of a chunk. Digests are lower-case hex
-BLAKE3-256.
+A *piece* is one part of the state, named by a JSON pointer (RFC 6901). A *logical* piece, such as a
+weight, belongs to the whole job and enters the state root. A *rank* piece, such as a random
+generator's state, belongs to one rank and enters its rank root.
+
+On disk, the bytes of pieces are cut into *chunks*, which are stored in files called *packs*. An
+*extent* is a byte range of a chunk. A *manifest* lists one node's pieces and their extents, and a
+`CommitEntry` in the log names a checkpoint's manifests. Digests are lower-case hex BLAKE3-256.
 """
 
 from __future__ import annotations
@@ -50,7 +53,9 @@ class Piece(Struct, frozen=True, kw_only=True, cache_hash=True, gc=False):
 
     `dtype` is a torch dtype name ("float32") or a tag for a scalar or container ("py:int",
     "py:dict", "alias"). The bytes are little-endian, contiguous and in logical order. A piece with
-    `offsets` is a shard: the box of `shape` that starts there in a tensor of `global_shape`.
+    `offsets` is a shard: the box of `shape` that starts there in a tensor of `global_shape`. `role`
+    says what a resume does with the piece: it is "restored", "compared" with the live value (as
+    torch's version is), or only "recorded".
     """
 
     pointer: Pointer
@@ -120,8 +125,8 @@ class Extent(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Derivation(Struct, frozen=True, array_like=True):
-    """What a copy is made of: the piece `master` of the same manifest and rank, which is stored, by
-    a rule of `core.codec.halves`.
+    """How to recompute a half-precision piece: apply a `rule` of `core.codec.halves` to the stored
+    piece `master` of the same manifest and rank.
     """
 
     master: Pointer
@@ -183,7 +188,7 @@ class CheckpointIndex(Struct, frozen=True, kw_only=True):
 
 
 def _require_marker(name: str, value: bool | UnsetType) -> None:
-    """Older versions of msgspec cannot decode the type `Literal[True]`."""
+    """Reject False in a field that is true or absent. Older msgspec lacks `Literal[True]`."""
     if value is False:
         raise ValueError(f"`{name}` must be true or absent")
 
@@ -191,12 +196,12 @@ def _require_marker(name: str, value: bool | UnsetType) -> None:
 class Manifest(Struct, frozen=True, kw_only=True):
     """All pieces that one node contributes to a checkpoint.
 
-    Immutable; carries its generation's nonce.
+    It never changes, and carries the `nonce` (the random id) of its generation.
 
     `state_root` covers the logical restored pieces, `rank_roots[i]` the restored rank pieces of
-    global rank `ranks[i]`. `partial`: the logical pieces here are only this node's part of them;
-    those of all nodes together are the state. From format 7, the last of the partial manifests has
-    the `index`.
+    global rank `ranks[i]`. With `partial`, it has only this node's share of the logical pieces, and
+    the state is the union over all nodes. From format 7, the last of the partial manifests has the
+    `index`.
     """
 
     step: Count
@@ -217,7 +222,7 @@ class Manifest(Struct, frozen=True, kw_only=True):
 
 
 class TensorEntry(Struct, frozen=True, kw_only=True, tag="tensor"):
-    """One tensor of a sharded state, by the flat name that torch's planner gave it; its pieces lie
+    """One tensor of a DCP checkpoint, by the flat name that torch's planner gave it; its pieces lie
     beneath `/state/<name>`.
 
     `path` are the keys and list indices that lead to it in the nested state, where that is known.
@@ -236,7 +241,7 @@ class TensorEntry(Struct, frozen=True, kw_only=True, tag="tensor"):
 
 
 class ValueEntry(Struct, frozen=True, kw_only=True, tag="value"):
-    """Anything else in a sharded state: the tree of pieces at `/state/<name>`.
+    """Anything else in a DCP checkpoint: the tree of pieces at `/state/<name>`.
 
     Only format 3 uses `node`.
     """

@@ -42,7 +42,7 @@ class RescueOutcome(Struct, frozen=True, kw_only=True):
 def outcome_of(events: Sequence[EventRecord], resumed_step: int) -> RescueOutcome | None:
     """Sum up the rescue events of one generation, given the step that the next one resumed from.
 
-    Returns None if none mattered.
+    Returns None if the restart did not depend on a rescue.
     """
     step = max((event.step for event in events), default=-1)
     if step < resumed_step:

@@ -1,4 +1,4 @@
-"""The record of a spike or a divergence, which `status`, `report` and the dashboard show."""
+"""The record of a loss spike or a divergence, which `status`, `report` and the dashboard show."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from unbroken.core.journal.events import SPIKE
 from unbroken.core.journal.records import EventRecord
 
 SPIKES_FILE = "spikes.json"
-"""Holds `RecentSpikes` beside the health reports, because `status` reads only the end of one
-journal.
+"""The file beside the health reports that holds `RecentSpikes`, because `status` reads only the end
+of one journal.
 """
 
 Outcome = Literal["applied", "repeating", "data", "hardware", "inconclusive"]

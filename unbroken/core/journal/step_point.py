@@ -8,7 +8,7 @@ Both snapshots are kept. With only the early one, a failure in the next step wou
 evaluation. Replacing it would need a barrier, because ranks end a save at different times.
 
 An early snapshot is stored only after a restart from it, or once no worker is left. A generation
-has one root for each step, and a rescue may still complete the boundary's.
+has one root for each step, and a rescue may still complete the snapshot at that step's boundary.
 """
 
 from __future__ import annotations

@@ -23,17 +23,17 @@ started itself.
 
 
 class Attachment(Struct, frozen=True, kw_only=True):
-    """The request, which travels in an environment variable.
+    """The request to protect a command's trainings. It travels in an environment variable.
 
     Attributes:
         directory: The run folder of the first training.
         flags: The user's flags of `unbroken run`, by name. They override those of a launcher inside
             the command.
-        standby: The value of that setting, if only a launcher inside the command can apply it.
+        standby: The value of `--standby`, if only a launcher inside the command can apply it.
         loops: Also protect training loops that have no trainer.
         loops_in: Installed packages in which to look for such loops.
-        arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
-        copy_to: That option, if it is given to the whole command.
+        arguments: The arguments of `unbroken run`, shell-quoted, for advice that can be pasted.
+        copy_to: The option `copy_to`, if it is given to the whole command.
         is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part
             of the command.
         is_managed: A framework starts this process for its driver, and ends it. It is no program
@@ -60,7 +60,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
     supervisor: int = 0
 
     def directory_of(self, number: int) -> str:
-        """Return the run folder of a training, counted from 1."""
+        """Return the run folder of the command's n-th training: runs/x, runs/x-2, and so on."""
         return self.directory if number == 1 else f"{self.directory.rstrip('/')}-{number}"
 
     def copy_of(self, number: int, copy_to: str | None) -> str | None:

@@ -1,4 +1,4 @@
-"""Inject faults at the failpoints of the training loop.
+"""Inject faults, such as a killed rank, at named places (failpoints) of the training loop.
 
 `UNBROKEN_FAULTS` is a JSON list such as `[{"at": "step.backward", "step": 12, "rank": 1,
 "generation": 0, "action": "kill"}]`. A fault fires once per process, when its rank first passes
@@ -234,6 +234,7 @@ class Injector:
             or (fault in _flipped and not fault.persistent)
         ):
             return False
+        # A persistent fault mixes the pass and the generation into its seed, to flip another bit.
         if not self._flip(
             fault.target,
             fault.seed + (self._passes[fault] + (position[1] << 20) << 32) * fault.persistent,

@@ -1,4 +1,7 @@
-"""The request that `unbroken leave` passes to an unmodified script, and the script's answer."""
+"""The request that `unbroken leave` passes to an unmodified script, and the script's answer.
+
+That command has the trainer write a checkpoint in its own format, to go on without unbroken.
+"""
 
 from __future__ import annotations
 

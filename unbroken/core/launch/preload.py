@@ -1,5 +1,7 @@
 """The environment and the result of the fork server's imports, shared by the launcher and
 `unbroken doctor`.
+
+The fork server imports the script's libraries once, so that workers forked from it start quickly.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ def server_environment(given: Mapping[str, str]) -> dict[str, str]:
 
 
 class Warmed(Struct, frozen=True, kw_only=True):
-    """The fork server's ready message: modules left out, with reasons.
+    """The fork server's ready message. `dropped` has the modules that it left out, and why.
 
     `spoiled_by` is a module that made forking unsafe.
 

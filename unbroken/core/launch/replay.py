@@ -1,6 +1,7 @@
 """Messages between `unbroken materialize` and the training processes that it starts.
 
-The request travels in an environment variable, because the user's script runs unmodified.
+That command recomputes a step that has no checkpoint. Its request travels in an environment
+variable, because the user's script runs unmodified.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The request that `unbroken check` passes to an unmodified script, in an environment variable."""
+"""The request that `unbroken check` passes to an unmodified script, in an environment variable.
+
+The check tests whether the script resumes exactly. A *trial* is one short run of the script in a
+scratch folder, and a copy of that folder stands for a kill at that step.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class Course(Struct):
     Attributes:
         counts: For each of `EVENTS`, the number of steps with it.
         points: The steps that have followed the first event of a kind. The folder is copied there.
-        cuts: See `Trial`.
+        cuts: The steps after which `--loops` has ended a long epoch early.
         stop_step: Where it was stopped, or None if the training has ended by itself.
     """
 
@@ -51,7 +55,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     leave it.
 
     Attributes:
-        is_open_ended: Go on after `last_step`, as `trial_course` decides.
+        is_open_ended: Go on after `last_step` to see the `EVENTS`, as `trial_course.py` decides.
         cuts: The steps after which `--loops` ends an epoch early.
         files: The folder in which an attached program's changes to files are listed, or "".
         needs_privileges: That program starts a setuid program.

@@ -1,4 +1,5 @@
-"""The options that only a script for `Run` can use, and what an attached job does instead.
+"""The options that only a script written for `unbroken.Run` can use, and what an attached job does
+instead.
 
 All other options work with `--attach`.
 """
@@ -14,7 +15,7 @@ class Alternative(NamedTuple):
     """What to do instead of setting an option.
 
     Attributes:
-        is_refused: Otherwise the job runs without the option, after a warning.
+        is_refused: The launch is refused. If False, the job warns and runs without the option.
     """
 
     advice: str

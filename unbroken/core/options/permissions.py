@@ -1,4 +1,8 @@
-"""What `if_changed` allows. Each refusal of a changed launch has a word that lifts only itself."""
+"""Parse the option `if_changed`, with which a user lets a changed job continue its run.
+
+A start that finds a change, such as other data, is refused. Each kind of change has one word that
+allows only that kind, as in `UNBROKEN_IF_CHANGED=data,edits`.
+"""
 
 from __future__ import annotations
 
@@ -48,14 +52,14 @@ def check_permissions(value: object) -> str:
 
 
 def permissions_in_force() -> Permissions:
-    """Return those of the environment or of unbroken.toml. The run reports a bad value."""
+    """Return what the environment or unbroken.toml allows. A bad value is reported elsewhere."""
     with contextlib.suppress(ValueError):
         return parse_permissions(early_option("run", "if_changed") or "stop")
     return frozenset()
 
 
 def allowing(*needed: Permission) -> str:
-    """Return the assignment that adds these to what the launch already allows."""
+    """Return `UNBROKEN_IF_CHANGED=...` with `needed` and all that is already allowed."""
     return f"UNBROKEN_IF_CHANGED={_listed(permissions_in_force().union(needed))}"
 
 

@@ -1,4 +1,4 @@
-"""The recovery policy's settings.
+"""The settings of the recovery policy: what the other ranks of a `Run` do when one is lost.
 
 The launcher checks them and passes them to the workers in the environment.
 """

@@ -232,7 +232,7 @@ def read_file(path: str | None) -> SettingsFile | None:
     try:
         content = parse_toml(text)
     except (ValueError, RecursionError) as error:
-        # Also of Python itself, for numbers of thousands of digits.
+        # Python itself raises ValueError too, for a number with thousands of digits.
         where = re.search(r"at line (\d+)", str(error))
         raise ValueError(f"{path}{f':{where[1]}' if where else ''}: not TOML: {error}") from None
     return SettingsFile(path, text, content)
@@ -291,9 +291,10 @@ def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) ->
 
 
 def early_option(section: str, name: str) -> Any:
-    """Return an option as the environment or the file gives it, or None, before a script can.
+    """Return an option's raw value from the environment or unbroken.toml, or None.
 
-    The value is checked elsewhere.
+    It is for code that runs before the script has passed its options. The value is checked
+    elsewhere.
     """
     if text := environment(PREFIX + name.upper()):
         return text

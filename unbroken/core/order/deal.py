@@ -1,8 +1,11 @@
 """Decide which rank computes which units of a step, before and after ranks are lost.
 
-The functions are pure. All ranks evaluate them on the same arguments, so a unit's lease costs no
-message: it is the unit's entry in the deal, and is valid only in the process group for which the
-deal was made. Ranks are numbered within that group.
+Such an assignment is a *deal*, as of cards. `Run` makes a new one when, for example, a rank dies
+under the async policy and the others share its units.
+
+The functions are pure. All ranks evaluate them on the same arguments, so they agree without a
+message. A deal is valid only in the process group for which it was made, and ranks are numbered
+within that group.
 """
 
 from __future__ import annotations
@@ -96,7 +99,8 @@ def shadow_deal(
 ) -> Deal:
     """Divide the units among the first `primaries` ranks.
 
-    Each other replica mirrors one of theirs, and the next one in the next step.
+    Each other replica is a *shadow*: it computes the same units as one primary replica, and moves
+    on to another in the next step.
     """
     shadows = max(0, world_size - primaries)
     units = regular_deal(num_units, world_size - shadows, replica_size).units
@@ -143,7 +147,7 @@ def recovery_deal(reports: Sequence[Report], num_units: int, *, replay: bool = T
     units: list[list[int]] = [[] for _ in reports]
     missing = set(range(num_units))
     for rank in current:
-        # Not those of a shadow whose primary has them too.
+        # A shadow may have finished the same units as its primary, and they must count only once.
         if missing.issuperset(reports[rank].finished):
             units[rank] += reports[rank].finished
             missing.difference_update(units[rank])

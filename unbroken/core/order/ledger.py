@@ -1,5 +1,8 @@
 """Metadata that defines a run's sample order, and the sample digests that each step must show.
 
+run.json stores the order (`describe`), and the journal a digest of each unit's sample ids. Anyone
+can therefore recompute the order (`parse`, `digests`), and check what the run has trained on.
+
 The metadata comes from files that may be damaged or malicious, so it is validated before use.
 """
 
@@ -52,7 +55,7 @@ def unit_digest(ids: NDArray[np.int64]) -> str:
 
 UNKNOWN_PART = "0" * 8
 UNKNOWN_UNIT = 4 * UNKNOWN_PART
-"""A short step may leave out the later three quarters of a unit's digest, or all of it."""
+"""Zeros stand for what a short step has not computed: a digest's last three quarters, or all."""
 
 
 def units_differ(first: Sequence[str], second: Sequence[str]) -> bool:

@@ -20,7 +20,9 @@ RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt
 class BatchScaling(Struct, frozen=True, kw_only=True):
     """The rule that scales the global batch and the learning rate with the number of ranks.
 
-    Each rank keeps its share of the batch. The sizes are those that the run was created with.
+    Each rank keeps its share of the batch: a run that shrinks from 8 ranks to 4 halves its global
+    batch, and under "linear" its learning rate too. The sizes are those that the run was created
+    with.
     """
 
     rule: Literal["linear", "sqrt"]

@@ -1,8 +1,9 @@
 """Plan which partial sums the ranks of a sharded model exchange.
 
-A step has ceil(U / W) rounds, and a rank computes at most one unit in each. The ranks of a replica
-compute consecutive units in a round, so their gradients merge into a few nodes of the tree, of
-which each rank keeps only its shard.
+`Run` sums gradients along the fixed tree of `tree.py`. With U units and W ranks, a step has ceil(U
+/ W) rounds, and a rank computes at most one unit in each. The ranks of a replica compute
+consecutive units in a round, so their gradients merge into a few nodes of the tree, of which each
+rank keeps only its shard.
 
 Ranks exchange in stages, nearest first. In a stage, each member splits its sums among the members
 and merges what it receives:
@@ -25,7 +26,7 @@ from unbroken.core.order.tree import Node, join
 from unbroken.core.order.units import blocks
 
 MAX_PEERS = 16
-"""A larger stage is split, unless it has no divisor up to this."""
+"""A stage with more ranks is split, unless their number has no divisor up to this one."""
 
 
 class Stage(NamedTuple):

@@ -44,9 +44,9 @@ class Skips:
 
     @classmethod
     def from_gaps(cls, gaps: NDArray[np.unsignedinteger]) -> Skips:
-        """What `gaps` was made from; ValueError if no list of ids gives these."""
+        """Invert `gaps`. Raises ValueError if no list of ids has these gaps."""
         wide = gaps.astype(np.uint64)
-        # Rounded, so that the exact sum is compared where int64 surely holds it.
+        # The exact sum could wrap around, so a sum of floats is checked first.
         roughly = float(wide.astype(np.float64).sum())
         if len(wide) > MAX_SKIPPED or roughly > 1.5 * MAX_SAMPLES or int(wide.sum()) > MAX_SAMPLES:
             raise ValueError("gaps lead beyond the largest id")

@@ -19,7 +19,7 @@ class Node(NamedTuple):
     """A node of the tree; sorts by level, then by index."""
 
     level: int
-    # The term of the field; tuple's own method is not missed.
+    # This field hides the method `tuple.index`, which no caller needs.
     index: int  # type: ignore[assignment]
 
 

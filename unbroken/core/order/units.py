@@ -1,11 +1,10 @@
-"""Which samples make unit (t, u): an endless stream of samples, cut into global batches, each cut
-into U units.
+"""Decide which samples go into each unit (micro-batch) of each step.
 
-Step t >= 1 is the update that makes state t; it reads positions [(t-1) G, t G) of the stream. With
-one data set position p is number p % N of epoch p // N, so a batch may straddle epochs. With
-several, each position belongs to one of them (`order.mixture`), which walks on by itself
-(`core.order.epochs`). Positions are Python integers until they are inside one epoch: no counter
-overflows, none is a float.
+The samples form an endless *stream*, which is cut into global batches of G samples, and each batch
+into U units. Step t >= 1 reads positions [(t-1) G, t G). With one data set of N samples, position p
+is number p % N of epoch p // N, so a batch may straddle epochs. With several, each position belongs
+to one of them (`mixture.py`), and each goes through its own epochs (`epochs.py`). Positions are
+Python integers until they are inside one epoch: no counter overflows, none is a float.
 """
 
 from __future__ import annotations
@@ -85,10 +84,10 @@ class _Share(NamedTuple):
 
 
 class SampleOrder:
-    """The order of a whole run, a pure function of its arguments; any unit is looked up by itself,
-    in O(samples of the unit).
+    """The sample order of a whole run, as a pure function of its arguments. Any unit can be looked
+    up directly, in time proportional to its size.
 
-    `samples`: the number of samples of the one data set, or the parts of a mixture. Ids count
+    `samples` is the size of the only data set, or the data sets (parts) of a mixture. Ids count
     through the parts in their order: those of part k begin where those of part k - 1 end.
     `epochs=None` never ends; otherwise (one data set only) the last global batch may be short and
     its units uneven, possibly empty. Cost per sample: 0.5 us, in a mixture 0.6 us, in large units.
@@ -162,7 +161,7 @@ class SampleOrder:
         return other
 
     def resized(self, step: int, units: int, unit_size: int) -> SampleOrder:
-        """Return the same stream with another batch after `step`.
+        """Return the same stream with another batch size after `step`.
 
         The result does not know the steps before `step`.
         """

@@ -1,11 +1,11 @@
-"""A failure of the copy to `copy_to`. The output, `status` and the alerts use the same words."""
+"""Describe a failure to copy checkpoints to `copy_to`, for the output, `status` and the alerts."""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
 NEWS_KEY = "copy_news"
-"""Names the recent failures and recoveries in the agent's status, and the `Note` that tells one."""
+"""The key of recent failures and recoveries in the agent's status, and the name of their `Note`."""
 
 
 class CopyFailure(Struct, frozen=True, kw_only=True):

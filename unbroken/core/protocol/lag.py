@@ -1,5 +1,7 @@
-"""The state of a run whose checkpoints work, but whose memory snapshots or step records stay behind
-its steps.
+"""Report that a rank's memory snapshots or step records do not keep up with its steps.
+
+Checkpoints still work, but a failure would lose more steps. The rank tells the coordinator, and
+`unbroken status` shows the reason.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 LAG = "lag"
-"""Names a worker's note, and the entry in the agent's status."""
+"""The name of the worker's `Note`, and the key in the agent's status."""
 
 LagCause = Literal["cost", "pinning", "no_slot", "failed", "step_records"]
 """Only the journals of earlier releases hold "pinning"."""

@@ -139,7 +139,7 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
 
 
 class Retain(Struct, frozen=True, kw_only=True, tag="retain"):
-    """Rank 0: further followers of the next `Begin`. It has no reply."""
+    """Rank 0: the `followers` that do not fit into the next `Begin`. It has no reply."""
 
     followers: tuple[str, ...]
 
@@ -160,8 +160,9 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     lost in flight. With `is_provisional`, `Replan` may find a later step once the followers have
     joined: on the local disks, or in their memory if the coordinator is new.
 
-    `interrupted` has what the ranks had computed of the step after `step`, if its first attempt
-    was never finished. `lost` has stopped the start that took this snapshot.
+    `interrupted` has what the ranks had computed of the step after `step`, if its first attempt was
+    never finished. `lost` is the finding that has stopped the start that took this snapshot, if
+    any.
     """
 
     generation: int
@@ -203,7 +204,7 @@ class Wait(Struct, frozen=True, kw_only=True, tag="wait"):
 class Bad(Struct, frozen=True, kw_only=True, tag="bad"):
     """From rank 0: the planned source failed verification.
 
-    Condemn `objects`, unless `is_unreadable`, and plan again.
+    The agent logs `objects` as damaged, unless `is_unreadable`, and plans again.
     """
 
     step: int
@@ -365,14 +366,15 @@ class Committed(Struct, frozen=True, kw_only=True, tag="committed"):
 class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
     """A snapshot will not become a checkpoint; training goes on.
 
-    `text` keeps the cause's type and words.
-
-    `superseded`: nothing went wrong, a newer snapshot overtook it while it was in memory only.
-    `poisoned`: it holds NaN or infinities. `fenced`: another writer has taken over the run, so
-    training must stop. `diverged`: its replicas differ. `abandoned`: a rank left before it had
-    taken its part. `is_retried`: the storage has failed, and the agent keeps the snapshot and
-    writes it again, so another outcome follows. `is_outage`: the storage has failed, so the same
-    write may succeed later.
+    Attributes:
+        text: The type and message of the error.
+        superseded: Nothing went wrong. A newer snapshot overtook it while it was only in memory.
+        poisoned: It holds NaN or infinities.
+        fenced: Another writer has taken over the run, so training must stop.
+        diverged: Its replicas differ.
+        abandoned: A rank left before it had taken its part.
+        is_retried: The storage has failed. The agent writes it again, so another outcome follows.
+        is_outage: The storage has failed, so the same write may succeed later.
     """
 
     step: int
@@ -428,7 +430,7 @@ class Note(Struct, frozen=True, kw_only=True, tag="note"):
     facts: dict[str, Any] = msgspec.field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        # In the sender too, because the agent does not know a worker's arguments.
+        # The sender hides secrets too, because the agent does not know a worker's arguments.
         msgspec.structs.force_setattr(self, "facts", hide_in_values(self.facts))
 
 
@@ -457,7 +459,7 @@ class Shortage(Struct, frozen=True, kw_only=True, tag="shortage"):
 class Posted(Struct, frozen=True, kw_only=True, tag="posted"):
     """From the launcher: what the job has waited for at the Unix time `time_s`.
 
-    The agent can show that while the disk takes no files.
+    The agent's status can show that even while the run folder cannot be written.
     """
 
     time_s: float
@@ -516,7 +518,7 @@ class Join(Struct, frozen=True, kw_only=True, tag="join"):
 class SnapshotPart(Struct, frozen=True, kw_only=True, gc=False):
     """One node's part of a snapshot: its ranks and failure domain, and the agent that serves it.
 
-    With `is_copy`, that is a peer's.
+    With `is_copy`, that agent belongs to a peer which holds a copy.
     """
 
     ranks: tuple[int, ...]

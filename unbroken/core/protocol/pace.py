@@ -1,4 +1,7 @@
-"""How fast a rank computes, apart from the time for which it waits for other ranks."""
+"""How fast a rank computes, apart from the time for which it waits for other ranks.
+
+Workers measure it (`training/pace.py`), and the leader uses it to replace a slow device or node.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class Pace(Struct, frozen=True, array_like=True):
             abs(self.forward_share - other.forward_share) <= SHARE_TOLERANCE
             and self.units == other.units
         )
-        # Only a preemption needs these two, so a difference of under a second does not matter.
+        # Only a preemption needs `step_s` and `write_s`, so a second more or less does not matter.
         stop_s, other_stop_s = self.step_s + self.write_s, other.step_s + other.write_s
         is_same_stop = bool(self.write_s) == bool(other.write_s) and math.isclose(
             stop_s, other_stop_s, rel_tol=TOLERANCE, abs_tol=1

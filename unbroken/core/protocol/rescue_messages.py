@@ -39,7 +39,7 @@ class Enlist(Struct, frozen=True, kw_only=True, tag="enlist"):
 
 
 class Pair(Struct, frozen=True, kw_only=True, tag="pair"):
-    """Send this node's step records to `guardian`, and keep those of `ward`.
+    """Tell an agent to send its step records to the node `guardian`, and keep those of `ward`.
 
     Both nodes hold replicas of this node's state.
     """
@@ -94,9 +94,9 @@ class Held(Struct, frozen=True, kw_only=True, tag="held"):
 
 
 class Give(Struct, frozen=True, kw_only=True, tag="give"):
-    """Write the snapshots of these ranks, whose records it carries, then let training go on.
+    """Ask a rank to write the snapshots of `ranks`, and then to let training go on.
 
-    Without ranks it has no reply.
+    The message carries their step records. If `ranks` is empty, it has no reply.
 
     Attributes:
         elsewhere: The ranks of this node that another node stands in for. Their shares of the

@@ -1,4 +1,7 @@
-"""The generation and step of each rank, as runs of consecutive ranks."""
+"""The generation and step of each rank, as ranges of consecutive ranks.
+
+It shows whether the ranks' snapshots form a cut, and names the ranks that differ if they do not.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dates as people and spreadsheets write them."""
+"""Parse the dates in a user's table, such as one of outages, as spreadsheets write them."""
 
 from __future__ import annotations
 
@@ -46,6 +46,7 @@ def _to_datetime(text: str, *, day_first: bool) -> datetime:
     except ValueError:
         if len(text) > 64 or re.fullmatch(r"[\d.,]{1,6}|\d+[.,]\d+", text):
             raise
+    # dateutil fills in missing fields from `default`. Two defaults show whether it had to.
     first: datetime
     first, second = (
         dates.parse(text, default=datetime(2000 + n, n, n), dayfirst=day_first) for n in (1, 3)

@@ -8,7 +8,7 @@ _OWN_CLASS = re.compile(r"^(exit code \d+: )?unbroken(\.\w+)+: ")
 
 
 def without_class(printed: str) -> str:
-    """Return the text of one of our errors as Python has printed it. Other texts stay whole."""
+    """Strip a prefix such as "unbroken.core.errors.Refused: ". Other errors keep their class."""
     return _OWN_CLASS.sub("", printed)
 
 

@@ -1,4 +1,7 @@
-"""How much checkpoints write in a day. Most SSDs are rated for about their capacity."""
+"""Estimate how much checkpoints write in a day, so that they do not wear out an SSD.
+
+Most SSDs are rated for daily writes of about their own capacity.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Decide which steps a run leaves out because a restart cannot get past them: pure functions of
-what earlier attempts have recorded.
+"""Decide which steps a run leaves out because a restart cannot get past them.
+
+For example, a corrupt sample makes step 40 raise the same error in two generations. These are pure
+functions of what earlier attempts have recorded (`training/bad_steps.py`).
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ def covering(skips: Iterable[Skip], step: int) -> Skip | None:
 
 
 def num_before(skips: Iterable[Skip], step: int) -> int:
-    """Count the decisions that follow each other without a gap, up to this step."""
+    """Count the skips that directly precede `step`: 2 for step 7 if steps 5 and 6 have one each."""
     firsts, count = {skip.last: skip.first for skip in skips}, 0
     while step - 1 in firsts:
         step, count = firsts[step - 1], count + 1

@@ -1,4 +1,7 @@
-"""What a job's launchers tell its views: what it waits for, and which parts it has left out."""
+"""The launchers' notice board, from which `unbroken status` learns why a job is not training.
+
+It is a file in the run folder (`store/logs/board.py`).
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ class Waiting(Struct, frozen=True, kw_only=True):
 
 
 class Board(Struct, frozen=True, kw_only=True):
-    """What a job waits for, and which parts it has left out.
+    """What a job waits for, and which devices, nodes and parts of unbroken it does without.
 
     It is the state at the Unix time `time_s`. `excluded` has the moves whose parts are out of the
     job, and `step_downs` the parts of unbroken that it does without. `missing` names the

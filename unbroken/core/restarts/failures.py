@@ -1,4 +1,7 @@
-"""The records of a failed attempt: what happened, where, and what the leader did about it."""
+"""The records of a failed attempt: what happened, where, and what the leader did about it.
+
+The leader keeps a history of `Failure`s, from which `restart_policy.decide` chooses what follows.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,9 @@ CauseKind = Literal[
     "node", "refused", "unknown", "hang", "device_hang", "mismatch", "slow_rank", "storage",
     "service", "unbroken",
 ]  # fmt: skip
-"""Only a `Cause` has the kind "unbroken". Its `Failure` has a suspect, which may yet be cleared."""
+"""What kind of error has ended an attempt. Only a `diagnosis.causes.Cause` has the kind "unbroken".
+A `Failure` has a `suspect` instead, which a later attempt may clear.
+"""
 
 OUTAGES: tuple[CauseKind, ...] = ("storage", "service", "network")
 """The kinds that may end by themselves."""
@@ -117,12 +122,13 @@ class Failure(Struct, frozen=True, kw_only=True):
         asked_to_end: The job had already received a stop signal.
         is_mistake: This launch has completed no step, and every rank raised an error that would
             recur, such as a wrong name or argument or a missing module or file.
-        place: The smallest part that has all ranks with this error. None if most nodes have it, or
-            only waited for another (I20).
+        place: The device, or else the node, of all ranks with this error. None if most nodes have
+            the error, or only waited for another (I20).
         evicted: A part was evicted or set aside after this failure.
         message: The full error, if `error` is only its first line.
         node: The name of the node of `rank`, in a job with several nodes.
-        kind, summary, line, batch: See `diagnosis.causes.Cause`, whose `error` is `summary` here.
+        kind, summary, line, batch: The diagnosis: the kind of error, its one-line form, the
+            script's innermost line and the batch in progress.
         broken: The part of `rank` that the error proves to be broken, as an uncorrectable ECC error
             does. Most errors prove nothing.
         index: The node index of `rank`.

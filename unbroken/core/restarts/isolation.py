@@ -1,10 +1,13 @@
-"""Find out what a failure follows, by moving its rank.
+"""Find out whether a device or node causes a repeated failure, by moving the failing rank.
 
-These are pure functions of the failure history.
+For example, rank 3 fails twice on one GPU, so it gets a spare. If it then trains, that GPU stays
+set aside. These are pure functions of the failure history, and the restart policy calls
+`investigate`. A *part* or *place* is a device or a node, and a *streak* is a series of failures
+without progress between them.
 
 A rank's data and random numbers do not depend on where it runs, so a move changes no bit. A failure
 that stays with a device or node is that part's. One that moves with the rank is the script's, the
-data's or an outage. The text of an error only saves attempts.
+data's or an outage. An error that proves a part broken only makes the experiment unnecessary.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ by chance.
 """
 
 NODE_FAILURES = 3
-"""A node on which training advances between failures is left after this many in a row.
+"""If training advances between failures, ranks leave a node after this many failures in a row.
 
-A device is left after two.
+They leave a device after two.
 """
 
 NODE_OUTAGE_S = 10.0
@@ -44,7 +47,7 @@ class Room(Struct, frozen=True, kw_only=True):
     """Where the ranks of the last failure's node could run instead, the best places first.
 
     Attributes:
-        moves: Those that are in force.
+        moves: The moves that are in force.
         spare_devices, other_devices: The idle and the used devices of that node.
         spare_nodes, other_nodes: The idle nodes, and the members with as many ranks.
         may_lose_device, may_lose_node: The job may shrink by one.
@@ -132,6 +135,7 @@ def investigate(history: Sequence[Failure], room: Room, *, may_exchange: bool) -
         # A new error right after an exchange may be caused by it, as with data on a node's own
         # disk.
         return Finding(undone=exchanges if last.kind in ("script", "data") else (), is_open=True)
+    # The job is stuck if it has made no progress since the previous failure of this case.
     is_stuck = any(one is case[-2] for one in streak)
     is_settled = _is_settled(followed, last, room, is_stuck=is_stuck)
     if not is_settled and (
@@ -206,7 +210,7 @@ def _replacement(
     culprit: HardwarePart, evidence: str, last: Failure, room: Room, tried: Sequence[HardwarePart]
 ) -> Move | None:
     """Choose the cheapest way to do without a part. A spare is better than a smaller job."""
-    may_pass = last.kind in OUTAGES or bool(last.failed_test)  # as a link that flaps
+    may_pass = last.kind in OUTAGES or bool(last.failed_test)  # the fault may end by itself
     node = culprit.whole_node
 
     def leave(part: HardwarePart, to: HardwarePart | None = None) -> Move:
@@ -228,7 +232,7 @@ def _is_settled(followed: Sequence[Move], last: Failure, room: Room, *, is_stuck
     # A fault of a node, such as its NIC or its mount, follows a rank from device to device.
     has_other_nodes = bool(room.other_nodes or room.spare_nodes)
     decisive = [move for move in followed if not (move.part.device and has_other_nodes)]
-    # That place has just worked, whereas a spare may be broken too.
+    # One exchange is enough, because its other place has just worked. A spare may be broken too.
     if any(move.kind == "exchange" for move in decisive):
         return True
     return len(decisive) >= (2 if last.kind in HARDWARE else 1)
@@ -263,9 +267,9 @@ def _experiment(
             may_be_device and last.kind == "network" and lasted_s >= DEVICE_OUTAGE_S and is_stuck
         )
         may_be_node = len(case) >= NODE_FAILURES and lasted_s >= NODE_OUTAGE_S
-        # Otherwise the job waits whatever the result.
+        # If the job cannot shrink, it must wait for the outage whatever an exchange shows.
         may_exchange = may_exchange and room.may_lose_node
-    # It would only take the ranks away from their snapshots.
+    # After a kill or a lost node, an exchange would only take the ranks away from their snapshots.
     may_exchange = may_exchange and not last.is_from_outside
     has_tried_devices = any(one.move is not None and one.move.part.device for one in case)
     tries_device_first = (

@@ -1,7 +1,8 @@
-"""Decide when a job steps down after an error of unbroken: see `step_down.py`.
+"""Decide when a job restarts without a part of unbroken that seems to cause its error.
 
-These are pure functions of the failure history. They run an experiment: an error that ends when a
-part is left out was that part's, and one that goes on is the script's.
+That is a *step down*, and `step_down.py` has an example. These are pure functions of the failure
+history. They run an experiment: an error that ends when a part is left out was that part's, and one
+that goes on is the script's.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.step_down import StepDown
 
 STEP_DOWN_AFTER = 2
-"""One error may be transient, unless it is a refusal."""
+"""Identical errors before a step down, since one may be transient. One refusal is enough."""
 
 STOP_AFTER = 3
 """A job that cannot step down stops after this many identical errors."""

@@ -1,6 +1,7 @@
 """Decide what follows a failure: a restart, a move of its rank, a wait or the end.
 
-A pure function of the failure history.
+The leader calls `decide` after each failed attempt. It is a pure function of the failure history.
+It asks `own_errors.py` whether unbroken is to blame, and `isolation.py` whether the hardware is.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Verdict(Struct, frozen=True):
         culprit: The part that the failure is known to follow.
         follows_data: The job stops for an error that skipping its step would get past.
         skips: The failure follows the data, so the workers may leave its step out.
-        ruled: The last failure with what `own_errors.rule_on` has decided, if it was asked.
+        ruled: The last failure as `own_errors.rule_on` has amended it, or None to keep it as it is.
     """
 
     decision: Literal["restart", "stop", "done"]
@@ -90,7 +91,7 @@ class Verdict(Struct, frozen=True):
     ruled: Failure | None = None
 
     def applied_to(self, failure: Failure) -> Failure:
-        """Return the failure as the history must have it."""
+        """Return the failure with this verdict recorded in it, for the history."""
         failure = self.ruled or failure
         is_eviction = self.move is not None and self.move.kind != "exchange"
         is_blameless = self.outage is not None and failure.kind == "device_memory"
@@ -218,7 +219,8 @@ def _wait_for_devices(history: Sequence[Failure]) -> Verdict | None:
 def _lacks_of_held_memory(streak: Sequence[Failure]) -> dict[int, float]:
     """Find the restarts that have run out of device memory where the job had got further before.
 
-    Returns the time since the failure that they follow, by their `id`.
+    The memory was probably still held by the stopped workers. Returns, by the `id` of each such
+    failure, the time since the failure that stopped those workers.
     """
     found = {}
     cause = streak[0]

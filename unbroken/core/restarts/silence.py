@@ -1,6 +1,7 @@
 """How long a job waits for a node or a link that has fallen silent (I31).
 
-The leader and the hang watchdog both ask `patience_s`.
+A short network outage needs no restart, because the workers' connections outlast it. The leader and
+the hang watchdog both ask `patience_s` when to give up.
 """
 
 from __future__ import annotations

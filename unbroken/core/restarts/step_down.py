@@ -47,7 +47,7 @@ _GUESS = "this error has appeared only after a restore, which may have caused it
 
 
 class StepDown(Struct, frozen=True):
-    """One part of unbroken.
+    """A part of unbroken that a restart can leave out.
 
     Attributes:
         name: What messages call the value or the data, the name of the row, or the run folder.

@@ -1,4 +1,4 @@
-"""The scheduler's job that this process belongs to."""
+"""Identify this process's Slurm or Kubernetes job, and say why it was stopped."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from unbroken.core.ports import environment
 from unbroken.core.scheduler import slurm_stop
 
 JOB_VARIABLE = "UNBROKEN_JOB_ID"
-"""Names the job in each of its pods. A Job's name would not do, because a person who submits it
-again keeps that.
+"""The variable that gives all pods of one submission the same id. A Kubernetes Job's name would not
+do, because it stays the same when a person submits the Job again.
 """
 
 STOP_CAUSE_WAIT_S = 1.0
-"""The last commit follows the question, and must not wait for a busy controller."""
+"""How long Slurm may take to name the cause. The last commit must not wait for a busy Slurm."""
 OVER_BUDGET = "budget"
 """The one cause of a stop that comes from the launcher, and not from Slurm."""
 _STOP_CAUSES = {

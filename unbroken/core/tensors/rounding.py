@@ -1,12 +1,15 @@
-"""Tell the rounding of nondeterministic kernels from lost state and from a faulty device."""
+"""Tell the rounding of nondeterministic kernels from lost state and from a faulty device.
+
+For example, a step that is repeated after a resume has a slightly different loss than before.
+"""
 
 from __future__ import annotations
 
 TOLERANCE = 0.01
-"""Of a value's scale, for a few steps after two computations have had the same state."""
+"""The relative difference allowed for a few steps after two computations had the same state."""
 
 FORWARD_TOLERANCE = 0.001
-"""Of a loss that is computed from the very same weights.
+"""The relative difference allowed in a loss that is computed from the very same weights.
 
 It is usually equal, but cuDNN may choose other kernels in each process.
 """
