@@ -1,6 +1,11 @@
 """Write, read and maintain checkpoints: `Store`, `open`, import, export and the certificate.
 
-`Store`, DCP and the agent share one path for a save. Start at `checkpoint/protocol.py`.
+A checkpoint's bytes are cut into *chunks*, which are stored in files called *packs*. Each node's
+*manifest* lists its pieces and their chunks. A *box* is a rectangular part of a tensor. *Logical*
+pieces are the state that the ranks share, such as weights, as opposed to the state of one rank.
+
+`Store`, DCP (torch.distributed.checkpoint) and the agent share one path for a save. Start at
+`checkpoint/protocol.py`.
 
 1. Each node reports the boxes that it holds. `Committer.plan` assigns each box to one holder.
 2. `NodeWriter.write` stores the node's chunks and manifest, and returns a receipt with 32 bytes per

@@ -466,7 +466,7 @@ class Archive(Maintenance):
             )
 
     def _fresh(self, step: int | None = None) -> Repository:
-        """Return the run, or its copy if this step is archived there."""
+        """Read the log again and return the run, or its copy if this step is archived there."""
         self._repository.refresh()
         return repository_with_step(self._repository, step)
 

@@ -1,4 +1,4 @@
-"""An ordered queue of background jobs that finishes before the interpreter exits."""
+"""The queue of a `Store`'s background saves or copies. It finishes before Python exits."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ class Background:
             try:
                 job()
             except BaseException:
-                # Raised again: a defect of ours ends this thread, and must not keep `join` waiting
-                # for it.
+                # A job must not raise. If a bug makes it, this thread ends, and `join` must not
+                # keep waiting for it.
                 with self._changed:
                     self._is_running = False
                     self._num_awaited = 0

@@ -1,9 +1,9 @@
 """Create a branch: a new lineage in the same folder that shares a checkpoint with its parent.
 
-The branch entry is written first and protects the base's files from deletion. The parent's log is
-then read again to confirm that the base still exists. Packs (changed values only), manifest,
-journal and commit follow. Only the commit makes the branch visible, so the name can be reused after
-an interruption.
+The shared checkpoint is the *base*. The branch's log entry is written first and protects the base's
+files from deletion. The parent's log is then read again to confirm that the base still exists.
+Packs (changed values only), manifest, journal and commit follow. Only the commit makes the branch
+visible, so the name can be reused after an interruption.
 
 An archived milestone is fetched before the branch entry. The parent may take its files for
 leftovers until then, so they are checked again afterwards.

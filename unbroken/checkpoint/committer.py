@@ -1,6 +1,7 @@
 """Open generations, plan saves and commit them.
 
-`Store`, DCP and the agent all commit through `Committer`.
+`Store`, DCP and the agent all commit through `Committer`. `plan` tells the nodes what to write,
+and `commit` makes their files a checkpoint. `protocol.py` has the messages between the two.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class LiveJournal:
     """The journal of one generation, which one thread may append to while another commits.
 
     Attributes:
-        may_have_successor: Another process may continue this journal, if it takes this one for
+        may_have_successor: Another process may continue this journal, if it takes this process for
             dead.
     """
 
@@ -123,7 +124,7 @@ class LiveJournal:
             return self._marks[record]
 
     def kept_open(self, seconds: float) -> AbstractContextManager[None]:
-        """See `JournalWriter.kept_open`."""
+        """Check the file once, so that the syncs of the next `seconds` only write and flush it."""
         return self._writer.kept_open(seconds)
 
     def sync(self) -> None:
@@ -247,9 +248,9 @@ class Committer:
             step: Its step.
             holdings: What each node holds, in node order. A single node may omit it.
             milestone: Never remove this checkpoint.
-            early: See `CommitEntry`.
+            early: The snapshot is from before the step's evaluation or save.
             full_every: Store deltas between full checkpoints at this interval.
-            tiled: See `Ticket`.
+            tiled: Split shards by columns too, so that a load on another mesh reads little extra.
 
         Raises:
             CheckFailed: The shards of a tensor do not tile it.
@@ -433,7 +434,7 @@ class Committer:
 
 @lru_cache(1)
 def _encoded_placement(holdings: tuple[Holdings, ...]) -> bytes:
-    """The nodes usually hold what they held at the previous save."""
+    """Cache the last placement, because nodes usually hold what they held at the last save."""
     return place(holdings).encode()
 
 

@@ -19,7 +19,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
 ALL = Keep(newest=1 << 62)
-"""Compacting removes no checkpoint."""
+"""A retention rule that keeps every checkpoint, so that only unused files are collected."""
 
 
 class Compaction(Struct, frozen=True, kw_only=True):

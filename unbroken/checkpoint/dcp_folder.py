@@ -1,9 +1,8 @@
-"""What a process remembers of a DCP folder between saves, since DCP creates a storage writer for
-each.
+"""What a process remembers of a folder between saves through torch.distributed.checkpoint (DCP).
 
-Does not import torch.
-
-Each rank is one node of the checkpoint. DCP's coordinator also holds the lease and commits.
+DCP creates a storage writer for each save, so `integrations/dcp` keeps the lease and the last
+checkpoint here. Each rank writes as one node of the checkpoint. DCP's coordinator rank also holds
+the lease and commits. Does not import torch.
 """
 
 from __future__ import annotations
@@ -50,7 +49,11 @@ def shared(place: str, lineage: str = MAIN_LINEAGE) -> Shared:
 
 
 class Shared:
-    """Serialises one process's saves into one folder."""
+    """One process's state for one lineage, shared by all its DCP readers and writers.
+
+    The coordinator rank calls `plan`, each rank writes through `writer`, and the coordinator calls
+    `commit`. The lock `alone` allows one save at a time.
+    """
 
     def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE) -> None:
         self.loaded = Loaded()
@@ -72,9 +75,7 @@ class Shared:
         return self._pid == os.getpid()
 
     def wait_alone(self) -> None:
-        """Wait for another save of this process into the folder to end; `alone.release()`
-        afterwards.
-        """
+        """Wait until no other save of this process writes here. Call `alone.release()` later."""
         if not self.alone.acquire(timeout=PERSIST_TIMEOUT_S):
             raise Refused(
                 f"another save of this process into {self._place} has not ended in "

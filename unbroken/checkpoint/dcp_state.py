@@ -1,7 +1,8 @@
 """Read a checkpoint of torch.distributed.checkpoint (DCP) by its flat names. Does not import torch.
 
-Such a checkpoint is an ordinary one. Its tensors and values are under `/state/<name>`, and the
-piece `/index` holds torch's metadata.
+This is for checkpoints that `integrations/dcp` has saved in our format. `importing/dcp.py` reads
+DCP's own files. DCP flattens a state to names such as `model.head.weight`. Their tensors and values
+are under `/state/<name>`, and the piece `/index` holds torch's metadata.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Present a DCP checkpoint as one nested state of whole tensors. Does not import torch."""
+"""Present a checkpoint that was saved through DCP as one nested state of whole tensors.
+
+The flat name `model.w` becomes the pointer `/model/w`, so `Store.load`, export and import need no
+code of their own for DCP. Does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +108,7 @@ class DcpTree(Mapping[str, tuple[Piece, Buffer]]):
             data = self._state.get(stored.piece.pointer)
             if stored.piece.dtype != _ALIAS:
                 return data
-            # The alias's target has moved too.
+            # An alias holds its target's pointer, which must move to the new place too.
             return (pointer + bytes(data).decode("utf-8", "replace").removeprefix(top)).encode()
 
         return read

@@ -86,9 +86,9 @@ class _Side(NamedTuple):
 def compare(
     a: tuple[Repository, CommitEntry], b: tuple[Repository, CommitEntry]
 ) -> list[Difference]:
-    """Every difference from checkpoint `a` to checkpoint `b`, by name.
+    """Return every difference from checkpoint `a` to checkpoint `b`, sorted by name.
 
-    Raises Damaged naming what cannot be read.
+    Raises Damaged, naming what cannot be read.
     """
     ours, theirs = _sides(*a), _sides(*b)
     found: dict[Name, Difference] = {}
@@ -197,8 +197,10 @@ def _whole_blocks(
 
 
 def _blocks(mine: _Side, other: _Side, item: int) -> Iterator[tuple[int, bytes, bytes]]:
-    """Whole elements of both pieces, block by block, without the chunks that are the same on both
-    sides.
+    """Yield the byte offset and both sides' bytes, block by block, in whole elements.
+
+    Chunks that are the same on both sides are not read. An element that straddles two chunks is
+    carried over to the next block.
     """
     if mine.stored.size_bytes != other.stored.size_bytes:
         raise Damaged(
@@ -277,7 +279,7 @@ def _form(stored: StoredPiece) -> str:
 
 
 def _value(repository: Repository, side: _Side) -> str:
-    """A scalar, or what a container lists as text."""
+    """Return a scalar, or the list of a container's children, as short text."""
     piece = side.stored.piece
     if side.stored.size_bytes > _MAX_SHOWN_BYTES:
         return f"{piece.dtype} of {side.stored.size_bytes} bytes"
@@ -295,10 +297,9 @@ def _value(repository: Repository, side: _Side) -> str:
 def choose_commits(
     a: Repository, step_a: int | None, b: Repository, step_b: int | None
 ) -> tuple[CommitEntry, CommitEntry]:
-    """The checkpoints of the named steps; where neither is named, those of the newest step that
-    both hold, else the newest of each.
+    """Return the two checkpoints to compare. Raises NoCheckpoint if one does not exist.
 
-    NoCheckpoint if there is none.
+    If neither step is given, use the newest step that both runs hold, or else the newest of each.
     """
     if step_a is None and step_b is None:
         common = {commit.step for commit in a.visible()} & {commit.step for commit in b.visible()}

@@ -1,4 +1,4 @@
-"""Compare the elements of stored arrays, without torch.
+"""Compare the elements of stored arrays for `diff.py`, without torch.
 
 Elements are compared by their bits: -0.0 differs from 0.0, a NaN equals only itself, payload
 included.
@@ -82,7 +82,7 @@ class Apart:
 
 
 def numbers(dtype: str, data: Buffer) -> Array | None:
-    """The elements as float64, complex128 or integers; None if they are no numbers."""
+    """Return the elements as float64, complex128 or integers, or None if they are not numbers."""
     if dtype == "bfloat16":
         return _widened(
             (np.frombuffer(data, np.uint16).astype(np.uint32) << 16).view(np.float32), np.float64
@@ -103,14 +103,14 @@ def numbers(dtype: str, data: Buffer) -> Array | None:
 
 
 def _widened(values: Array, kind: type) -> Array:
-    with np.errstate(invalid="ignore"):  # a signalling NaN says so when it is converted
+    with np.errstate(invalid="ignore"):  # converting a signalling NaN would warn
         return values.astype(kind)
 
 
 def _farthest(x: Array, y: Array) -> float | int | None:
     if x.dtype.kind in "iu":
         high, low = np.maximum(x, y), np.minimum(x, y)
-        # Wraps as it must: the true distance fits 64 bits.
+        # Negative values wrap around as uint64, but the difference is right: it fits 64 bits.
         return int((high.astype(np.uint64) - low.astype(np.uint64)).max())
     with np.errstate(invalid="ignore", over="ignore"):
         apart = np.abs(x - y)
@@ -124,10 +124,10 @@ def _float8_values(dtype: str) -> Array:
 
 
 def _float8(code: int, exponent_bits: int, mantissa_bits: int, bias: int, special: str) -> float:
-    """The number behind a byte.
+    """Decode one byte of a float8 format.
 
-    "fn": only all ones is NaN; "fnuz": only 0x80 is; "ieee": infinities too; "e8m0": an exponent,
-    no sign.
+    `special` names the reserved codes. With "fn" only all ones is NaN, and with "fnuz" only 0x80.
+    "ieee" has infinities too. "e8m0" is an exponent without a sign.
     """
     if special == "e8m0":
         return math.nan if code == 0xFF else math.ldexp(1.0, code - bias)

@@ -146,7 +146,7 @@ def _publish(temporary: str, target: str) -> None:
     """Give the export its final name, unless that now exists."""
     try:
         if os.path.isdir(temporary):
-            # Fails where something is, but for an empty folder, of which nothing is lost.
+            # This fails if the target exists, unless it is an empty folder, so nothing is lost.
             os.rename(temporary, target)
         else:
             publish(temporary, target)

@@ -1,4 +1,4 @@
-"""Change hyper-parameters in a stored state by name.
+"""Change hyper-parameters in a stored state by name, for `Archive.branch(set={"lr": 1e-4})`.
 
 These are pure functions from pieces to changed pieces. A value keeps its type, except that a float
 may replace an integer such as torch's default `weight_decay=0`. Each change is reported as
@@ -74,6 +74,8 @@ def change_settings(pieces: Pieces, wanted: Mapping[str, Any]) -> Changed:
 
 
 class _Settings:
+    """The stored pieces that may be changed. `groups` has the pointer of each parameter group."""
+
     def __init__(self, pieces: Pieces) -> None:
         self._pieces = {pointer: found for pointer, found in pieces.items() if is_setting(pointer)}
         self.groups = sorted(_group_tops(self._pieces))
@@ -183,7 +185,7 @@ def _following(found: _Settings, new: Mapping[str, Any], wanted: Iterable[str]) 
     of them to change.
     """
     out: dict[str, Any] = {}
-    # Who names pieces knows what they do.
+    # A user who names any piece by its pointer sets the schedule by hand, so `lr` scales nothing.
     has_pointers = any(name.startswith("/") for name in wanted)
     sets_initial_rate = any(name.rpartition(".")[2] == "initial_lr" for name in wanted)
     for top in found.groups:
@@ -220,7 +222,7 @@ def _following(found: _Settings, new: Mapping[str, Any], wanted: Iterable[str]) 
 
 
 def _with_initial_rate(found: _Settings, top: str, rate: Any) -> dict[str, Any]:
-    """Scale a group's present learning rate and the rates of its schedulers to a new first one."""
+    """Scale a group's current learning rate and its schedulers' rates to a new `initial_lr`."""
     key, _, index = top.removeprefix(GROUPS + "/").rpartition("/")
     schedule = f"{SCHEDULER}/{key}".rstrip("/")
     ends = f"/base_lrs/{index}", f"/_last_lr/{index}"
@@ -258,6 +260,7 @@ def _group_tops(pieces: Pieces) -> set[str]:
 
 
 def _is_meant(top: str, chosen: list[str]) -> bool:
+    """Return True if a name's prefix, such as ["disc", "0"] of `disc.0.lr`, selects this group."""
     names = top.removeprefix(GROUPS + "/").split("/")
     if not chosen:
         return True

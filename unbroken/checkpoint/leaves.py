@@ -1,5 +1,7 @@
-"""Find the digests of the leaves of sharded tensors, from which the committer builds digests that
-do not depend on the mesh.
+"""Hash a node's share of each sharded tensor during a save.
+
+A *leaf* is a 1 MiB block of the full tensor's bytes. The committer joins the digests of a tensor's
+leaves into one digest, which therefore does not depend on how the tensor is sharded.
 
 A leaf that is also a chunk was hashed when it was written. Other leaves in this node's rows are
 hashed in place, in several threads. Only the rest is assembled, with the bytes of other nodes where
@@ -46,6 +48,8 @@ def split_at_leaf(box: Box, tensor: Piece) -> list[Box]:
     if not box.shape or box.shape[1:] != tensor.shape[1:]:
         return [box]
     leaf, row = LEAF_BYTES // min(2, ITEM_BYTES[tensor.dtype]), math.prod(box.shape[1:])
+    # A row starts a leaf every `leaf // gcd` rows. If that is 512, and the box begins at row 100,
+    # `head` is 412.
     head = -box.offsets[0] % (leaf // math.gcd(leaf, row))
     rest = box.shape[0] - head
     if not head or rest * row < 2 * leaf:

@@ -34,8 +34,8 @@ class NodeState:
     No data is copied, so it must not change until the checkpoint is committed.
 
     Args:
-        logical: The logical pieces. A shard has `offsets`, `global_shape` and the pointer of its
-            tensor. Of replicas, the first is used.
+        logical: The pieces that the ranks share. A shard has `offsets`, `global_shape` and the
+            pointer of its tensor. Of replicas, the first is used.
         per_rank: Each rank's own pieces. Every rank of the node needs an entry.
 
     Attributes:
@@ -76,8 +76,9 @@ class NodeState:
         return list(self._shards[pointer])
 
     def segments(self, pointer: str, box: Box) -> list[Part]:
-        """Return the buffers in memory whose concatenation is a box, or nothing unless it consists
-        of whole rows of such shards.
+        """Return the buffers in memory whose concatenation is a box, without copying.
+
+        Returns [] unless the box consists of whole rows of shards that are in memory.
         """
         found = []
         for place, part in sorted(self._shards[pointer].items(), key=lambda pair: pair[0]):

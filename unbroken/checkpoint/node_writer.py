@@ -1,10 +1,10 @@
 """Write one node's share of a checkpoint. `Store`, DCP and the agent all save through `NodeWriter`.
 
-After a pack has failed, the state is hashed again, because keeping the open packs would take up to
-2 GiB when chunks are encoded. Completed packs are not written again.
+If writing a pack fails, the retry hashes the state again, because keeping the open packs would take
+up to 2 GiB when chunks are encoded. Completed packs are not written again.
 
-A node reuses only its own chunks, because the requests for all manifests would grow with the square
-of the job.
+A node reuses only the chunks of its own earlier checkpoints. To find those of others, every node
+would read every manifest, which grows with the square of the job.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import name_of
 
 TILES = 8
-"""Tiles along the second dimension.
+"""The most parts into which a tiled save splits a shard along its second dimension.
 
 Tensor parallelism of 2, 4 or 8 then reads nothing extra, and others at most an eighth.
 """

@@ -1,8 +1,8 @@
-"""Decide which node writes which box of which tensor. The functions are pure.
+"""Decide which node writes which box (rectangular part) of which tensor, for `Committer.plan`.
 
-A node writes only bytes that it holds. Replicas are balanced over their holders. Equal holdings
-give an equal placement, so a node finds unchanged chunks and delta bases in its own previous
-manifest.
+A node writes only bytes that it holds. Under DDP every node holds every tensor, so the large ones
+are balanced over the nodes. The functions are pure: equal holdings give an equal placement, so a
+node finds unchanged chunks and delta bases in its own previous manifest.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ _Sources = tuple[tuple[int, int], ...]
 
 
 class Placement(Struct, frozen=True):
-    """The logical pieces of all nodes as global tensors, each with its position in `layouts`."""
+    """Who writes what: each shared piece as a global tensor, with its position in `layouts`.
+
+    A layout lists the boxes of a tensor, and the node that writes each.
+    """
 
     pieces: tuple[tuple[Piece, int], ...]
     layouts: tuple[Layout, ...]
@@ -161,7 +164,8 @@ def _family(
 ) -> tuple[str, tuple[int, ...]]:
     """Group a half-precision parameter with the tensors named after it.
 
-    It can be derived only from a master on the same node.
+    One node writes the whole group, because the parameter can be stored as derived from its master
+    weights only if those are on the same node.
     """
     return next(
         ((name, piece.shape) for name in piece.pointer.split("/") if (name, piece.shape) in halves),

@@ -14,7 +14,7 @@ from unbroken.store.packs.deltas import Encoding
 
 
 class Holdings(Struct, frozen=True):
-    """The logical state that a node holds.
+    """What a node holds of the *logical* state, which the ranks share, such as the weights.
 
     Attributes:
         catalog: A compressed list of its pieces, each with a position in `boxes`. It is usually the
@@ -36,7 +36,7 @@ class Ticket(Struct, frozen=True, kw_only=True):
         encoding: How to compress chunks, or None to store them raw.
         tiled: Split shards by columns and into small chunks, so that a rank of any mesh reads
             little more than its share.
-        early: See `CommitEntry`.
+        early: The snapshot is from before the step's evaluation or save.
     """
 
     log_head: int
@@ -56,8 +56,8 @@ class Receipt(Struct, frozen=True, kw_only=True):
         state_root: The root of this manifest alone.
         packs: The packs that it needs, each with its minimum size.
         pieces: The unsharded logical pieces in it, without their extents.
-        leaves: For sharded tensors: the position in the placement, a first leaf, and the digests of
-            the leaves from there.
+        leaves: Runs of hashed leaves (1 MiB blocks) of sharded tensors. Each has the tensor's
+            position in the placement, the number of its first leaf, and the leaves' digests.
     """
 
     manifest: ManifestRef

@@ -26,7 +26,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
 WAIT_S = 2 * LINGER_S
-"""Wait for the lease: the agent of a finished run holds it for another LINGER_S."""
+"""How long to wait for the lease. The agent of a finished run holds it for another LINGER_S."""
 
 
 class Judged(Struct, frozen=True, kw_only=True):
@@ -58,11 +58,11 @@ class Pruning(Struct, frozen=True, kw_only=True):
 def prune(
     tier: DiskTier, lineage: str, keep: Keep | None, *, dry_run: bool, clock: Clock, nonces: Nonces
 ) -> Pruning:
-    """Apply the rules, or those of the newest start (None), to one lineage.
+    """Apply the rules `keep` to one lineage, or with None the rules of its newest start.
 
-    Refused (Fenced) while another process, or a Store or Run of this one, writes it, and where its
-    newest checkpoint is damaged; NoCheckpoint, Damaged, Transient with nothing deleted. Cost: one
-    read of the newest checkpoint, one delete per file.
+    Reads the newest checkpoint once. Raises Fenced while another process, or a Store or Run of this
+    one, writes the lineage, and Refused if its newest checkpoint is damaged. After NoCheckpoint,
+    Damaged or Transient, nothing has been deleted.
     """
     if dry_run:
         repository = Repository.open(tier, lineage, nonces)

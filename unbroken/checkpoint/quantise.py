@@ -55,13 +55,11 @@ class Quantisation(Struct, frozen=True, kw_only=True):
 def quantise(
     tier: DiskTier, lineage: str, rules: Rules, *, dry_run: bool, clock: Clock, nonces: Nonces
 ) -> Quantisation:
-    """Put quantised checkpoints in the place of old exact ones.
+    """Replace old exact checkpoints with quantised ones. Changes nothing if none qualifies.
 
-    Nothing is opened or changed where there is none.
-
-    Refused as `prune` is, and where one of them is damaged: those before it are done then. Cost per
-    checkpoint: one read, some 30 s of CPU time per GB, one write of what is left, one more read of
-    that. Memory: its largest tensor three times.
+    Raises Refused as `prune` does, and at a damaged checkpoint. The earlier ones then stay
+    quantised. Each checkpoint costs one read, about 30 s of CPU time per GB, and one write and read
+    of the result. It needs memory for three times its largest tensor.
     """
     repository = Repository.open(tier, lineage, nonces)
     fates = choose(repository.log.state, rules, OtherLineages(tier, lineage).bases())

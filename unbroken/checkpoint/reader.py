@@ -1,5 +1,7 @@
-"""Select a checkpoint, either a requested step or the newest intact one, and read it with
-verification.
+"""Select a checkpoint, and read it with verification, for `Store.load` and `unbroken.open`.
+
+`find` calls a function `use` on the checkpoint of the requested step. Without a step, it goes back
+from the newest until `use` does not raise Damaged. The skipped ones are *passed over*.
 """
 
 from __future__ import annotations
@@ -129,7 +131,7 @@ def on_demand(
 def read_through(repository: Repository, commit: CommitEntry) -> None:
     """Read a whole checkpoint, the pieces of ranks included, and verify every byte.
 
-    Damaged names the object. Memory: one piece.
+    Raises Damaged, naming the file. Holds one piece in memory at a time.
     """
     for manifest in checked_manifests(repository, commit):
         for _ in repository.read_pieces(manifest, manifest.pieces):
@@ -215,7 +217,7 @@ def find(
     *,
     lossy: bool = False,
 ) -> Found[T]:
-    """The checkpoint of this step, else the newest good one; quantised ones only if `lossy`."""
+    """Read the checkpoint of `step`, or the newest intact one. `lossy` allows quantised ones."""
     return (
         newest_good(repository, use, lossy=lossy)
         if step is None
@@ -305,8 +307,7 @@ def _uncommitted(repository: Repository, newer_than: int) -> Iterator[PassedOver
     if _is_being_written(repository.tier, repository.lineage):
         return
     manifests = repository.tier.list(paths.MANIFESTS)
-    # After the listing: an entry that was written since we read the log is neither damaged nor
-    # lost.
+    # Read the log after the listing, so that a commit that has just been made does not look lost.
     repository.refresh()
     state = repository.log.state
     known = {ref.path for commit in state.commits for ref in commit.manifests}
@@ -353,7 +354,7 @@ def _is_being_written(tier: Tier, lineage: str) -> bool:
 
 
 def sizes(tier: Tier) -> Iterator[int]:
-    """Bytes of every object of ours; what is removed meanwhile is skipped."""
+    """Yield the size of each of the run's files, skipping those that are removed meanwhile."""
     for path in tier.list(""):
         if paths.is_ours(path):
             with suppress(FileNotFoundError):

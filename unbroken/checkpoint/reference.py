@@ -34,7 +34,7 @@ def chosen(text: str, lineage: str = MAIN, step: int | None = None) -> Checkpoin
 
 
 def chosen_lineage(text: str, lineage: str = MAIN) -> tuple[str, str]:
-    """Folder and lineage, where no step is asked for. ValueError if one is given."""
+    """Return the folder and lineage for a command without a step. Raises ValueError at a step."""
     place = chosen(text, lineage)
     if place.step is not None:
         raise ValueError(f"{text!r}: this command takes no step after '@': give DIR or DIR@LINEAGE")
@@ -47,7 +47,7 @@ def parse_place(text: str) -> CheckpointReference:
     An existing folder with `@` in its name is taken literally. Raises ValueError for bad syntax.
     """
     directory, separator, rest = text.rpartition("@")
-    # In a key, or after credentials.
+    # In a URL, the `@` may be part of the object key, or follow credentials.
     is_part_of_url = "://" in directory and ("/" in rest or ":" in directory.split("/")[2])
     if (
         not separator

@@ -113,7 +113,8 @@ def remove_lineage(
             failpoint("remove.withdrawn")
             # Check again for a branch that was created before the withdrawal.
             require_no_children(tier, name)
-            # Raises where what others need is not known: while the lineage can still be looked at.
+            # This raises if the files that other lineages need are unknown. Find that out before
+            # the mark, while this lineage can still be opened.
             only_of(tier, name)
             mark(tier, name, writer)
         count = _Count(tier)

@@ -1,4 +1,5 @@
-"""Copy a Store's checkpoints to a second location, and restore from it when the folder is behind.
+"""Implement `Store(copy_to=...)`: copy checkpoints to a second location, and restore from it when
+the folder is behind.
 
 Copying runs in its own thread and never blocks a save. A failed copy is retried after the next save
 and by `finish`.
@@ -45,9 +46,7 @@ _MIN_TRIES = 5
 
 
 class _Busy(Exception):
-    """Another process of this host writes the folder: it may be restoring the very
-    same checkpoint.
-    """
+    """Another process of this host writes the folder, perhaps to restore the same checkpoint."""
 
 
 class _Place:
@@ -72,9 +71,9 @@ class _Place:
         return holder(self.directory, self.lineage) is not None
 
     def take_lease(self) -> None:
-        """Become its writer, unless this process is.
+        """Become the folder's writer, unless this process already is.
 
-        Fenced if another is; _Busy if that one can be waited for.
+        If another process is, raises _Busy while `may_wait` is set, and Fenced otherwise.
         """
         if self.is_ours:
             return
@@ -93,9 +92,11 @@ class _Place:
 
 
 class Copies:
-    """Maintains the copy of one lineage.
+    """Maintains the copy of one lineage for a `Store`.
 
-    `notes` and `failure` are pending reports for the caller.
+    The Store calls `settle` before it first uses the folder, `go_on` after each commit, and
+    `finish` when it closes. It shows the warnings in `notes`, and raises what `take_failure`
+    returns.
     """
 
     def __init__(
@@ -135,7 +136,7 @@ class Copies:
         """
         if self._is_settled:
             return
-        if not self._place.is_ours:  # what is in the folder then is its newest
+        if not self._place.is_ours:  # a folder that this process writes is up to date
             found = self._in_turn(
                 lambda: restore_from_copy(
                     self._place, self.url, logger.info, reports_wait=False, will_train=False

@@ -34,7 +34,10 @@ Each starts at the newest, which is removed last.
 
 
 class Unsuitable(Damaged):
-    """An intact checkpoint that the reader cannot use. It is skipped, but never condemned."""
+    """An intact checkpoint that the reader cannot use.
+
+    It is skipped, but never *condemned*, which means marked as damaged in the log.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +70,9 @@ class Found(Generic[T]):
 
 
 class MemoryCut(Struct, frozen=True, kw_only=True):
-    """READY slots of all ranks of one generation at one step (I5): `slots` are those on this node,
-    in rank order.
+    """Complete memory snapshots of all ranks, of one generation and step (I5).
+
+    `slots` are those on this node, in rank order.
     """
 
     generation: int

@@ -33,7 +33,8 @@ def redirected(url: str | os.PathLike[str], lineage: str) -> tuple[str, str]:
 def load_source(url: str | os.PathLike[str], lineage: str) -> tuple[str, str]:
     """Return the location and lineage to load from.
 
-    One that the script has not saved to is an input, such as pretrained weights.
+    A location that the script has not saved to is an input, such as pretrained weights, and is not
+    redirected.
     """
     scratch = redirected(url, lineage)
     return (

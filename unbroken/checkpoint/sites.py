@@ -1,5 +1,8 @@
-"""Open the sites of a run for replication or failover, holding a site's lease while its history
-changes.
+"""Implement `unbroken replicate` and `unbroken failover`.
+
+A *site* is a folder or bucket that holds a run or its copy. Replication keeps a second site up to
+date, and a failover *promotes* it, so that training continues there. A site's lease is held while
+its history changes.
 """
 
 from __future__ import annotations

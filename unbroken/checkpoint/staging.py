@@ -1,4 +1,4 @@
-"""Staging memory for saves.
+"""The memory into which `Store.save` copies the state, so that training can go on meanwhile.
 
 The first pieces are hashed and written while later ones are still being copied in.
 """

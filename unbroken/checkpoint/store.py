@@ -58,6 +58,8 @@ def _warn(notes: Iterable[str], depth: int) -> None:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Save:
+    """One save in flight. `base` is the checkpoint to roll back to first, or None."""
+
     step: int
     milestone: bool
     base: CommitEntry | None
@@ -269,17 +271,17 @@ class Store:
         )
         self._in_flight.append(save)
         try:
-            # Begins with what has been copied.
+            # Submit first, so that the thread writes the first pieces while the rest is copied.
             self._background.submit(lambda: self._write(save, pytrees))
             staging.copy(None if pytrees is None else pytrees.write_item)
         except BaseException:
-            # Raised again: whatever it was, the writing must not wait for the rest.
+            # The background write must not wait for pieces that will never be copied.
             staging.give_up()
-            with contextlib.suppress(ValueError):  # it was over already
+            with contextlib.suppress(ValueError):  # the write has already ended
                 self._in_flight.remove(save)
             raise
-        # "go back to here" was meant for this save: later steps ascend again, or a repeated one
-        # would delete newer.
+        # A load allows only the next save to roll back. Otherwise a step that is repeated by
+        # mistake would discard the newer checkpoints.
         self._loaded = None
         self._show_notes()
         if wait:
@@ -434,9 +436,7 @@ class Store:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """close(); when the block failed its error is the one that surfaces, and a save's failure
-        is noted on it.
-        """
+        """Close the Store. If the block has raised, a save's failure is noted on that error."""
         try:
             self.close()
         except SaveFailed as failure:
@@ -532,7 +532,7 @@ class Store:
                 stays=stays,
             )
         except CopyFailed:
-            pass  # safe: nothing was written that stays, and the caller has met the error itself
+            pass  # nothing was committed, and `save` has raised the original error
         except Exception as error:  # noqa: BLE001
             # Whatever it is, it is raised as SaveFailed at the next call.
             self._failures.append((save.step, error))
@@ -543,7 +543,7 @@ class Store:
                     self._copies.go_on(saving)
         finally:
             save.parts.clear()
-            with contextlib.suppress(ValueError):  # given up
+            with contextlib.suppress(ValueError):  # `save` has removed it after a failed copy
                 self._in_flight.remove(save)
             self._buffers.give_back(save.staging)
 

@@ -70,7 +70,7 @@ def _require_scratch(tier: Tier) -> None:
 
 
 class DiskSaveFailed(SaveFailed, OSError):
-    """A save failed because the operating system said so; `errno` is what it said."""
+    """A save failed with an error of the operating system, such as ENOSPC in `errno`."""
 
     def __str__(self) -> str:
         return str(self.strerror)
@@ -155,9 +155,9 @@ class CheckpointWriter:
         its commits.
         """
         _require_scratch(tier)
-        Repository.exists(tier)  # a foreign folder must not get so much as a lock file from us
+        Repository.exists(tier)  # raises for a foreign folder, before it gets a lock file
         if lineage != paths.MAIN:
-            Repository.open(tier, lineage)  # nor a lineage that was never begun
+            Repository.open(tier, lineage)  # and so does this for an unknown lineage
         writer = own_writer(clock)
         tier, note = (tier, "") if isinstance(tier, DiskTier) else settled(tier, nonces)
         lease = (
@@ -173,7 +173,7 @@ class CheckpointWriter:
                 repository = Repository.create(
                     tier, RunFacts(run_id=nonces.nonce(), created=clock.utc(), options=options)
                 )
-        except BaseException:  # raised again: whatever it was, the folder must not stay taken
+        except BaseException:  # the lease must not outlive a failed open
             if lease is not None:
                 lease.release()
             raise
@@ -309,7 +309,7 @@ class CheckpointWriter:
         try:
             yield
         except Exception as error:  # noqa: BLE001
-            # Safe: the checkpoint is committed; what stays is removed later, and it is said.
+            # The save has succeeded, so only warn. The next collection removes what is left.
             self.notes.append(
                 f"old checkpoints could not be removed ({type(error).__name__}: {error}); the "
                 "next save tries again"
@@ -320,7 +320,7 @@ class CheckpointWriter:
 
         The next save begins a new generation.
 
-        One that could not be read stays: a later load may find it intact.
+        A checkpoint that could not be read stays: a later load may find it intact.
         """
         self.repository.refresh()
         known = {(c.step, c.generation) for c in self.repository.log.state.condemned}

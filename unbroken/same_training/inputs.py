@@ -1,7 +1,8 @@
-"""Describe what a program has read: its arguments, its variables and its files.
+"""Describe what a program has read: its arguments, its environment variables and its files.
 
-The description stays equal when a person starts the same command again. A value that is no number
-may be a secret, so it becomes a short digest.
+`settings.py` stores this with the run, and compares it at the next launch. It must stay equal when
+a person starts the same command again. A value that is not a number may be a secret, so it becomes
+a short digest: `--lr 0.1` is stored as it is, and the value of `--name x` as a digest.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ DIGEST = "#"
 """Begins a value that is stored only as a digest."""
 
 VARIABLE = "the variable "
-"""Begins the name of an input that is one."""
+"""Begins the name of an input that is an environment variable."""
 
 _NAMED = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w./@-]*)=(.*)", re.DOTALL)
 _NUMBER = re.compile(r"[-+]?(?:\d{1,9}(?:\.\d*)?|\.\d+)(?:e[-+]?\d+)?|true|false", re.IGNORECASE)
@@ -47,7 +48,7 @@ _OF_THE_PLATFORM = re.compile(
 def arguments_by_name(arguments: Sequence[str]) -> dict[str, str]:
     """Return the value of each `--flag`, `name=value` and positional argument.
 
-    Those that only say where to resume are left out. The file that one selects counts as an input.
+    Arguments that only say where to resume are left out. A file that they select is an input.
     """
     return {
         name: _stored(name, " ".join(words))
@@ -102,7 +103,9 @@ def _name_of_file(path: str) -> str:
 
 
 def _data_files(entries: Iterable[Input], arguments: Sequence[str]) -> dict[str, str]:
-    """Name them without their folder, which a variable or the node's disk may select."""
+    """Return the data files' digests by base name. Their folder may depend on a variable or on the
+    node's disk.
+    """
     versions = {entry.path: entry.version for entry in entries}
     by_name = defaultdict(set)
     for path, version in versions.items():
@@ -117,7 +120,7 @@ def _data_files(entries: Iterable[Input], arguments: Sequence[str]) -> dict[str,
 def _variables(reads: Reads, arguments: Sequence[str], files: Sequence[str]) -> dict[str, str]:
     """Return the variables that the program's `files` read, or that a library has read for them.
 
-    The source shows those that only the loop is going to read.
+    The source code is searched too, for variables that only the training loop is going to read.
     """
     texts = [os.fsencode(" ".join(arguments))]
     names: set[str] = set()
@@ -126,7 +129,7 @@ def _variables(reads: Reads, arguments: Sequence[str], files: Sequence[str]) -> 
             texts.append(Path(path).read_bytes())
             if path.endswith(".py"):
                 names.update(map(bytes.decode, _READ_VARIABLE.findall(texts[-1])))
-    # A settings file may name one, as in `${oc.env:SEED}`.
+    # A settings file may name a variable, as in `${oc.env:SEED}`.
     mentioned = {word.decode() for text in texts for word in re.findall(rb"\w{2,}", text)}
     own = set(map(os.path.abspath, files))
     for name, readers in reads.readers.items():
@@ -186,7 +189,10 @@ def is_same_code(record: LaunchRecord, before: str, now: str) -> bool:
 
 
 def _stored(name: str, value: str) -> str:
-    """A credential is no setting, and may have been renewed."""
+    """Return a value as it is stored: short numbers as they are, and anything else as a digest.
+
+    All credentials are stored alike, because a renewed one is not a changed setting.
+    """
     if SECRET_NAME.search(name):
         return DIGEST
     value = without_own_launch(value)

@@ -1,9 +1,14 @@
-"""Decide which run folder each training of a command gets.
+"""Decide which run folder each training of an attached command gets.
+
+`for lr in 0.1 0.2; do python train.py --lr $lr; done` has two trainings. They get the *numbers* 1
+and 2, and with them the folders `x` and `x-2`. At a later launch, each must find its own again. The
+outermost launcher asks `Numbering` (`cluster/attached/service.py`).
 
 One process starts its trainings in a fixed order. A shell script does not: it may run them at the
 same time, or skip those whose results exist. Its programs are therefore told apart by their
-arguments and by the variables that the script has set. A variable that a run's program has not read
-does not count. Where no run has the same words, the choice is a guess, and `rule.py` checks it.
+*words*: their arguments, and the variables that the script has set. A variable that a run's program
+has not read does not count. Where no run has the same words, the choice is a guess, and `rule.py`
+checks it.
 """
 
 from __future__ import annotations
@@ -36,10 +41,10 @@ NEW_FOLDER = (
 
 
 class Choice(NamedTuple):
-    """The run of one training.
+    """The run folder that was chosen for one training.
 
     Attributes:
-        is_guess: The script has given it other words than that run has. The rule checks the guess.
+        is_guess: The program has other words than that run has, so `rule.py` must check the choice.
         remark: Why it is not the run that a person might expect, or "".
         repeats_set_up: The program has run its set-up with the launch record of another run.
     """
@@ -57,9 +62,9 @@ class Program:
     Attributes:
         description: Empty for the command itself.
         choices: The runs of its trainings, in order. They outlive its restarts.
-        foreseen: The existing runs that it has got when it looked ahead to its first training.
-        records: See `Numbering.index_of_record`.
-        num_ended: How many of them have ended since its last start.
+        foreseen: The existing runs that it was told when it asked ahead for its first training.
+        records: The index of each of its launch records, by name (`Numbering.index_of_record`).
+        num_ended: How many of its trainings have ended since its last start.
         trainer: The process that has begun the training in progress, or 0.
         tasks: The words of its children's trainings since its last start, by number.
     """
@@ -82,7 +87,10 @@ class Program:
 
 
 class Numbering:
-    """The numbers of one command's trainings, counted from 1.
+    """Assigns the numbers of one command's trainings, counted from 1.
+
+    A program is known by the pid of its *placeholder*: the process that stays behind for the shell
+    to wait on, while the program restarts (`worker/attach/placeholder.py`).
 
     Args:
         argv: The command.
@@ -121,7 +129,7 @@ class Numbering:
     def next_index(self, placeholder: int) -> int:
         """Return the place, among its program's trainings, of the next one of a new process."""
         program = self.program(placeholder)
-        # Its parent has gone on without it, so the next training is another one.
+        # The training's process has died and its parent has gone on, so that training is over.
         if program.trainer and not is_alive(program.trainer):
             self.ended(placeholder, program.num_ended)
         return program.num_ended
@@ -133,7 +141,7 @@ class Numbering:
             program.trainer = 0
 
     def choose(self, placeholder: int, index: int, *, takes: bool, by_order: bool) -> Choice:
-        """Return the run of a training. All of its ranks get the same.
+        """Return the run of the program's training number `index`. All ranks get the same.
 
         Args:
             takes: The training begins. Otherwise the caller only looks ahead.
@@ -258,7 +266,9 @@ class Numbering:
         # In a parallel sweep, a run's own program may still be in its set-up.
         running = {one.words for pid, one in self.programs.items() if one.words and is_alive(pid)}
         free = {number: note for number, note in free.items() if note.words not in running}
-        if equal:  # one that is ahead may never train, so it does not take the last run away
+        # Equal programs take the equal runs in order. A program that is ahead may never train, so
+        # the last of these runs stays available to the later ones.
+        if equal:
             return sorted(equal)[min(self._num_ahead(program), len(equal) - 1)]
         if not free:
             return self._unused()
@@ -295,7 +305,10 @@ class Numbering:
         return now == {self._notes()[number].undated.get(word, word) for word in gone}
 
     def _takes_finished(self, program: Description, number: int) -> bool:
-        """A person may make a finished training longer, and a requeue may come on another day."""
+        """Return True if the program may open this finished run although its words differ.
+
+        A person may make a finished training longer, and a requeue may change a date in a word.
+        """
         new, _ = self._differences(program, number)
         if self._requeued_on is not None and self._differs_only_in_dates(program, number):
             return program.has_only_dates_since(new, self._requeued_on)
@@ -303,7 +316,10 @@ class Numbering:
         return is_edited and (program.only_sets_length(new) or self._allowed == EVERYTHING)
 
     def _is_of_start(self, program: Description, new: frozenset[str]) -> bool:
-        """Whether a requeue explains these words. Nobody is there to answer a refusal."""
+        """Return True if the `new` words only belong to this requeue, as a temporary folder does.
+
+        Such a start is not refused, because nobody is there to answer.
+        """
         if self._requeued_on is None:
             return False
         scripts = filter(os.path.isfile, self._argv)

@@ -1,7 +1,8 @@
-"""Keep a training from the data of a preparation that was killed.
+"""Keep a training from using the data of a preparation that was killed.
 
-A script that prepares its data only if that is absent takes a half-made file for the whole. So a
-killed preparation is noted beside the run, until the same program has been started again.
+In `[ -e data.bin ] || python prepare.py; python train.py`, a killed `prepare.py` leaves half a
+file, which the next start takes for the whole. The launcher therefore notes a killed preparation
+beside the run, and refuses to train until the same program has been started again.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ KILLED = (
 
 
 class PreparationNote(Struct, frozen=True, kw_only=True):
-    """One program's newest fate. It is stored: see docs/format.md.
+    """Records that a program was killed, or that this is settled. See docs/format.md.
 
     Attributes:
         program: A digest of its arguments.
@@ -58,7 +59,7 @@ class Preparations:
 
     def refusal(self) -> str:
         """Return why no training may begin, or ""."""
-        if self._killed:  # the node that prepares may have started it since
+        if self._killed:  # another node may have started the preparation again
             self._read()
         for script in self._killed.values():
             return KILLED.format(script=script, allowing=allowing(Permission.PREPARATION))

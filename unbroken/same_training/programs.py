@@ -1,4 +1,8 @@
-"""Tell the programs of a shell script or a driver apart, before they have run."""
+"""Tell the programs of a shell script or a driver apart, before they have run.
+
+`describe` turns `SEED=1 python train.py --lr 0.1` into *words* such as `--lr 0.1` and `SEED=1`.
+`numbering.py` compares their digests with those that each run folder has stored.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class Words(Struct, frozen=True, kw_only=True):
 
     Attributes:
         variables: The words that are variables, by name.
-        undated: For each word with a date, the digest that it has without that.
+        undated: For each word with a date, the digest that it has without the date.
     """
 
     all: frozenset[str] = frozenset()
@@ -64,7 +68,10 @@ class Description(NamedTuple):
         return [re.split("[ =]", self.texts[word])[-1] for word in words]
 
     def only_sets_length(self, words: Collection[str]) -> bool:
-        """A guess, which the rule checks: a finished run refuses other hyperparameters."""
+        """Return True if all these words set the training's length, as `--epochs 5` does.
+
+        This is a guess, which `rule.py` checks: a finished run refuses other hyperparameters.
+        """
         return bool(words) and all(_LENGTH_FLAG.search(self.texts[word]) for word in words)
 
     def is_chosen(self, words: Collection[str], script: str) -> bool:
@@ -76,7 +83,10 @@ class Description(NamedTuple):
         return any(_NUMBER.fullmatch(value) or value in script for value in values)
 
     def has_only_dates_since(self, words: Collection[str], day: date) -> bool:
-        """An older date in a word selects data, and was not read from the clock."""
+        """Return True if no word has a date more than a day before `day`.
+
+        An older date selects data, and was not read from the clock.
+        """
         oldest = tuple((day - timedelta(days=1)).isoformat().split("-"))
         return all(found >= oldest for word in words for found in _DATE.findall(self.texts[word]))
 
@@ -89,7 +99,8 @@ def describe(
 ) -> Description:
     """Describe a program by what tells it from the command's others, at any launch.
 
-    The place of the Python environment does not, except in the `stored` words of 0.5.0 and earlier.
+    The path of the Python environment is removed from each word, unless a run has `stored` the word
+    with it, as versions up to 0.5.0 did. Variables that equal the `inherited` ones are left out.
     """
     installed = re.compile(re.escape(sys.prefix) + "/(?=bin/|lib/)")
 

@@ -13,9 +13,9 @@ stop any start: other training data, another split of it, another order of it wh
 other hyperparameters in a run that the launcher has only guessed for a sweep's training, and other
 work in the place of a finished training.
 
-A folder that has read another folder's copy goes on only if nothing certain differs. That holds
-for a person's launch and for an automatic start alike. Otherwise a URL that is still exported would
-turn each new experiment into the old one.
+A new folder may have fetched its run from another folder's copy (`copy_to`). It goes on only if
+nothing certain differs, after a person's launch and an automatic start alike. Otherwise a copy's
+URL that is still exported in the shell would turn each new experiment into the old one.
 
 `training/launches/relaunch.py` collects the facts, and acts.
 """
@@ -51,7 +51,7 @@ class Kind(enum.IntEnum):
     COMMAND = 1
     """An argument, a file or a variable, or a setting that may follow from the number of steps."""
     HYPERPARAMETER = 2
-    """Or samples that were removed from the data, or added to it."""
+    """A hyperparameter, or samples that were removed from the data or added to it."""
     JOB = 3
     """The initial weights, or a rank's share of the data on another number of ranks."""
     SPLIT = 4
@@ -63,7 +63,10 @@ class Kind(enum.IntEnum):
 
 
 class Difference(Struct, frozen=True):
-    """`effect` says what becomes of it if the run goes on, such as "ignored"."""
+    """One way in which a launch differs from its run, such as "--lr 0.2 (was 0.1)".
+
+    `effect` tells the user what becomes of it if the run goes on, such as "ignored".
+    """
 
     kind: Kind
     text: str
@@ -81,6 +84,7 @@ class Action(enum.Enum):
     REFUSE = "stop with exit code 4"
 
 
+# The lowest kind of difference for which a person's launch is refused.
 _REFUSED_FROM = {
     Progress.UNFINISHED: Kind.JOB,
     Progress.EXTENDED: Kind.HYPERPARAMETER,

@@ -1,4 +1,8 @@
-"""What the run folders of a command say about its earlier starts."""
+"""Read and write the notes in a command's run folders (`x`, `x-2` and so on).
+
+The outermost launcher notes which program has trained each run, so that `numbering.py` can give
+that program the same run at a later launch.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +37,10 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Describes the training of a run. It is stored: see docs/format.md.
 
     Attributes:
-        words, variables, undated: See `Words`.
-        command: See `Numbering`.
+        words, variables, undated: Digests of its program's arguments and variables, as in `Words`.
+        command: A digest of the attached command and of its script.
         is_task: A child of `multiprocessing` or a search has trained it.
-        is_trial: A search has, which need not come back to it.
+        is_trial: A hyperparameter search has trained it, and need not come back to it.
         launched_s, opened_s: When its first launch began, and when the run was created.
         folders: The working directories of its processes.
         streams: The files that the job had open for writing when the run was opened.
@@ -64,7 +68,7 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Runs:
-    """The existing runs of an attachment, by number.
+    """The existing runs of an attached command, by number.
 
     Args:
         private: The folder of this node's copies of the launch records.
@@ -77,7 +81,10 @@ class Runs:
         self._read: dict[int, set[str] | None] = {}
 
     def notes(self) -> dict[int, RunNote]:
-        """Until it has found a run, each call looks again: another node may create one."""
+        """Return each run's note by number.
+
+        Until a run is found, each call looks again, because another node may create one.
+        """
         if not self._notes:
             for number in itertools.count(1):
                 if number > max(self._notes, default=0) + MAX_GAP:
@@ -100,7 +107,7 @@ class Runs:
         return notes[-1]
 
     def variables_read(self, number: int) -> set[str] | None:
-        """Return the names of those that the run's program has read, or None without a record."""
+        """Return the variables that the run's program has read, or None without a record."""
         if number not in self._read:
             launches = read_launches(self.directory_of(number))
             inputs = {name for one in launches if one.has_all_variables for name in one.inputs}
@@ -127,7 +134,7 @@ class Runs:
 
 
 def run_is_finished(directory: str) -> bool | None:
-    """Return None if there is no run, or if it cannot be read."""
+    """Return whether the training has reached its end, or None without a readable run."""
     try:
         folder, lineage = locate(directory)
         repository = Repository.open(tier_at(folder), lineage)

@@ -1,4 +1,8 @@
-"""What each launch of a run has asked for, and how two launches differ."""
+"""Record what each launch of a run has asked for, and find how two launches differ.
+
+Rank 0 appends a `LaunchSettings` to the run folder when it opens the run. At the next launch,
+`training/launches/relaunch.py` compares the two, and gives the differences to `rule.py`.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ PATH = f"{FOLDER}/settings.jsonl"
 BATCH_FACTORS = ("batch", "accumulation")
 _FOLLOWS_LENGTH = re.compile(r"^scheduler|warm|epoch|step|iter")
 _MAX_CHOSEN_SEED = 1 << 32
-"""An unseeded generator has a larger one."""
+"""A seed below this was chosen by the script. An unseeded generator has a larger one."""
 
 
 class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -42,14 +46,15 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         launch: Its id, or "" without our launcher.
         step: The step from which it has trained.
-        is_accepted: `if_changed` allowed its changes, so the run is its own without a new step.
-        arguments, inputs: See `inputs.py`.
+        is_accepted: `if_changed` allowed its changes, so later launches are compared with it even
+            if it has trained no step.
+        arguments, inputs: Its arguments, and the files and variables that it has read, by name.
         has_all_variables: `inputs` names every variable that was read. 0.4.0 has left some out.
         hyperparameters: The settings that a restore leaves to the script.
-        restored: The script's values of those that a restore replaces.
-        seed: That of torch's generator.
+        restored: The script's values of the settings that a restore replaces.
+        seed: The seed of torch's generator.
         start: A digest of the initial weights and all rows of the data, if those could be read.
-        sampled_start: One of the weights and of some rows, which every launch can compute.
+        sampled_start: A digest of the weights and of some rows, which every launch can compute.
         numbers: The numeric arguments of the script's functions that have begun the training.
         script: A digest of the main script, if no launch record has put it into `inputs`.
     """
@@ -144,9 +149,10 @@ def command_differences(
 
 
 def other_program(before: LaunchSettings, now: LaunchSettings) -> list[Difference]:
-    """Find code that runs in place of the earlier launch's, and a seed that was set otherwise.
+    """Find code that runs in place of the earlier launch's, and another seed.
 
-    In its own folder, a job may rename its script. A new folder has only this to be judged by.
+    Used only for a run that has come from another folder's copy. In the run's own folder, a job may
+    rename its script.
     """
     old, new = (
         {version: name for name, version in one.inputs.items() if name.endswith(".py")}
@@ -164,7 +170,11 @@ def other_program(before: LaunchSettings, now: LaunchSettings) -> list[Differenc
 
 
 def other_work(before: LaunchSettings, now: LaunchSettings) -> list[Difference]:
-    """Find the numbers that a queue or a database has changed. Noisy kernels change them less."""
+    """Compare the numbers with which the script's training function was called.
+
+    A queue or a database may supply them to an unchanged command. The tolerance allows for numbers
+    that nondeterministic kernels have computed.
+    """
     return [
         Difference(Kind.WORK, f"{name}={number:g} (was {before.numbers[name]:g})")
         for name, number in now.numbers.items()
@@ -194,7 +204,10 @@ def changed(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[tuple
 
 
 def kind_of(setting: str) -> Kind:
-    """A launch that only asks for more steps may change the schedule too."""
+    """Return the kind of a changed setting.
+
+    A setting such as the warm-up may follow from the number of steps, so it counts for less.
+    """
     return Kind.COMMAND if _FOLLOWS_LENGTH.search(setting) else Kind.HYPERPARAMETER
 
 

@@ -1,4 +1,6 @@
-"""Verify a run's commit log and journals line by line, and certify the result.
+"""Check from a run's commit log and journals that its restarts did not change the training.
 
-Does not import torch.
+Start at `certify.py`, which implements `unbroken certify`. It judges what `history.py` reads from
+the journals. `divergence.py` serves `unbroken diff`, and `replay.py` `unbroken materialize`. Does
+not import torch.
 """

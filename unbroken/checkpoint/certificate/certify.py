@@ -81,7 +81,7 @@ NO_STEPS = (
 )
 
 MAX_SKIPPED = 1000
-"""Skipped steps that are named; the rest is counted."""
+"""The most skipped steps that a certificate lists. The rest are only counted."""
 
 MAX_NAMES = 5
 """Differing pieces that are named in one problem."""
@@ -370,6 +370,7 @@ def _compare(
         )
     mine, theirs = history.roots(), other.roots()
     differing = {step for step in mine.keys() & theirs.keys() if mine[step] != theirs[step]}
+    # An early snapshot precedes the step's evaluation, so it need not equal one from the boundary.
     at_other_points = {
         step
         for step in differing

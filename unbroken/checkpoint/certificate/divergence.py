@@ -1,5 +1,7 @@
-"""Find the first step at which two runs differ in samples, loss or state root, by streaming both
-journals.
+"""Find the first step at which two runs differ in samples, loss or state root.
+
+`Archive.diff` calls `part_ways`. Only the *surviving* steps count: those that no restart or
+rollback has discarded.
 """
 
 from __future__ import annotations
@@ -37,9 +39,9 @@ class Parting(Struct, frozen=True, kw_only=True):
 def part_ways(a: Repository, b: Repository, until: tuple[int, int]) -> Parting:
     """Compare the surviving steps of two histories up to a step of each.
 
-    Damaged names a journal that cannot be read.
+    Raises Damaged for a journal that cannot be read.
 
-    Cost: one pass over both journals; memory: one root per snapshot.
+    Reads both journals once, and keeps one root per snapshot in memory.
     """
     ours, theirs = _Told(a, until[0]), _Told(b, until[1])
     steps = 0
@@ -59,6 +61,7 @@ def part_ways(a: Repository, b: Repository, until: tuple[int, int]) -> Parting:
         )
         losses = mine.step if losses is None and mine.loss != other.loss else losses
         mine, other = next(ours, None), next(theirs, None)
+    # Read the rest of the longer history, to complete its `roots` and `num_steps`.
     for told in (ours, theirs):
         for _ in told:
             pass

@@ -5,6 +5,9 @@ steps from its base to the step that its child resumed from, or, for the newest 
 newest checkpoint. Its later steps are *superseded* and get recomputed. A branch inherits its
 parent's history up to the branch point.
 
+For example, generation 0 computes steps 1 to 12 and fails, and generation 1 resumes from step 10.
+Generation 0 then has the base 0 and the end 10, and its steps 11 and 12 are superseded.
+
 Memory is 8 bytes per step and one root per snapshot: about 10 MB for a million steps.
 """
 
@@ -79,11 +82,12 @@ class Approximation(Struct, frozen=True, kw_only=True):
 
 @dataclass
 class Attempt:
-    """One generation: what it started from, its steps in order, and how far they survive.
+    """One generation, as its journal describes it. This is not the launcher's attempt.
 
-    `losses[i]` holds the bits of the loss of step `generation.base_step + 1 + i`. The first
-    `num_continued` of its steps were not computed in it: the agent had died, and they were
-    journalled again. `skipped`: its steps that were not applied, and why; "" for an overflow.
+    Its steps up to `end` survive. `losses[i]` holds the bits of the loss of step `base + 1 + i`.
+    The first `num_continued` of its steps were not computed in it: the agent had died, and they
+    were journalled again. `skipped` has the steps that were not applied, with the reason, or "" for
+    an overflow.
     """
 
     generation: Generation
@@ -94,7 +98,7 @@ class Attempt:
     is_continued: bool = False
     num_continued: int = 0
     findings: list[Finding] = field(default_factory=list)
-    """What its events hold against its resume."""
+    """The evidence in its journal that its resume is, or may be, inexact."""
     equals: set[int] = field(default_factory=set)
     """The generations with which it has compared a loss or the weights, and found no difference."""
     has_rounded: bool = False
@@ -107,7 +111,7 @@ class Attempt:
     rescue_events: list[EventRecord] = field(default_factory=list)
     start: EventRecord | None = None
     loaded_generation: object = None
-    """The one whose memory snapshot it has loaded before that had a root."""
+    """The generation whose memory snapshot it has loaded, if that snapshot had no root yet."""
 
     @property
     def base(self) -> int:
@@ -195,7 +199,7 @@ class History:
         known |= {
             step: root for a in self.own for step, root in a.roots.items() if a.base < step <= a.end
         }
-        # One that has repeated an evaluation may have saved that step again.
+        # A generation that has repeated an evaluation may have saved that step again.
         for attempt in self.own:
             if known.get(attempt.base) in self.early_roots and attempt.base in attempt.roots:
                 known[attempt.base] = attempt.roots[attempt.base]
@@ -455,6 +459,7 @@ class _Reader:
                     for i in range(max(len(wanted), len(record.units)))
                     if wanted[i : i + 1] != record.units[i : i + 1]
                 ]
+                # A journal that has one digest for all units cannot show which of them differ.
                 which = (
                     ""
                     if len(record.units) == len(fold_digests(wanted)) < len(wanted)

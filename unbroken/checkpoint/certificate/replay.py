@@ -1,6 +1,9 @@
 """Compare replayed steps with the journal: each step's samples, loss and status, and every recorded
 state root.
 
+`unbroken materialize` replays steps to recompute a checkpoint that is not stored. `Check` compares
+each step in the worker, and `prove` compares both journals afterwards.
+
 A loss depends on the state before its step's update, and a root on the state after it. A step with
 a recorded root is verified by that root, and any other by all losses up to it.
 """
@@ -165,7 +168,7 @@ def recorded(repository: Repository, after: int, last: int) -> Recorded:
 
 
 def replayable(repository: Repository) -> list[Replayable]:
-    """The steps between the checkpoints of a lineage, oldest first.
+    """Return the ranges of steps between a lineage's checkpoints, oldest first.
 
     Reads the log, and the journals of the steps between.
     """

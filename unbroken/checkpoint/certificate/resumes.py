@@ -29,7 +29,7 @@ class Resume(Struct, frozen=True, kw_only=True):
 
     Attributes:
         generation, step: The start's number, and the step that it has restored.
-        compared: A step after it equals an attempt that did not need this restore.
+        compared: A step after it equals an earlier computation that did not need this restore.
         reasons: What has differed or changed, if it is inexact. Otherwise the suspicions.
     """
 
@@ -41,7 +41,7 @@ class Resume(Struct, frozen=True, kw_only=True):
 
 
 class RepeatedStep(NamedTuple):
-    """A step that the attempt `first` has computed, and that was later computed again."""
+    """A step that the generation `first` has computed, and that was later computed again."""
 
     first: Attempt
     step: int
@@ -152,7 +152,8 @@ def _equal_attempts(
 ) -> list[Attempt]:
     """Return the earlier attempts that have had the same result in one of this attempt's steps."""
     found = [first for first in history.own if first.generation.number in attempt.equals]
-    # Older releases did not journal their comparisons. Any weights give the 0 of a masked batch.
+    # Older releases did not journal their comparisons, so equal losses count too. A loss of 0 does
+    # not, because a fully masked batch gives it with any weights.
     return found + [
         one.first
         for one in repeated

@@ -1,7 +1,8 @@
-"""Compute the expected sample digests of every unit of a run, in step order.
+"""Compute which samples each step should have used, for the certificate to check the journal.
 
-A single unit costs 50 microseconds, mostly call overhead. Computing blocks of steps reduces a step
-of 4 units to 6 microseconds, so a million steps are checked in seconds.
+The journal has a digest of the sample ids of each unit (micro-batch). Computing one costs 50
+microseconds, mostly call overhead. Computing blocks of steps reduces a step of 4 units to 6
+microseconds, so a million steps are checked in seconds.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ _BLOCK_SAMPLES = 1 << 18
 
 
 class ExpectedUnits:
-    """Digests of the units of a step, as `core.order.ledger.digests` gives them; fast when steps
-    are asked for in ascending order.
+    """Returns the digests of a step's units when called, as `core.order.ledger.digests` does.
+
+    It is fast when steps are asked for in ascending order.
     """
 
     def __init__(self, order: SampleOrder, scaling: BatchScaling | None = None) -> None:
@@ -53,7 +55,7 @@ class ExpectedUnits:
     def __call__(self, step: int) -> tuple[str, ...]:
         if not self._first <= step < self._first + len(self._block):
             last = step + self._block_steps - 1
-            if self._order.total is not None:
+            if self._order.total is not None:  # end the block at the last full global batch
                 last = min(
                     last,
                     step
@@ -73,7 +75,7 @@ class ExpectedUnits:
         return [sample for unit in units for sample in self._order.unit_ids(step, unit).tolist()]
 
     def _compute(self, first: int, last: int) -> list[tuple[str, ...]]:
-        """Steps first..last, every one of them a full global batch."""
+        """Return the digests of steps `first` to `last`, which must all be full global batches."""
         size = self._order.global_batch
         position = self._order.positions(first, 0).start
         ids = self._order.ids(range(position, position + (last - first + 1) * size))

@@ -1,5 +1,8 @@
 """Import other tools' checkpoints into a Store or a new run.
 
+`unbroken import` makes a Store folder (`convert.py`), and `start_from=` fills a new run's model
+and optimizer (`live.py`). The checkpoint that is read is the *source*.
+
 Formats are detected by content, and nothing in a file is executed.
 
     open_source(source) -> Foreign -> understand(state) -> Parts

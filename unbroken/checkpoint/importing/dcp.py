@@ -78,7 +78,7 @@ class _Tensor:
 
 
 class _Reader:
-    """One folder's metadata."""
+    """Validates one folder's metadata, and builds the state that it describes."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder

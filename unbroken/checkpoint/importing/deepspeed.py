@@ -149,7 +149,8 @@ class _Group:
     def whole(self, ranks: Sequence[Any]) -> dict[str, torch.Tensor]:
         """Return the group's deferred tensors by name, given all ranks' flat tensors."""
         cuts = [[flats[number].reshape(-1) for number in self.numbers] for flats in ranks]
-        # ZeRO 3 splits each parameter evenly.
+        # ZeRO 3 splits each parameter evenly, so each rank's vector has a slice of it. Up to
+        # ZeRO 2, the ranks' partitions together form one vector.
         vectors = cuts if self.stage == 3 else [[flat for cut in cuts for flat in cut]]
         offset, out = 0, {}
         for (name, shape), padding in zip(self.shapes.items(), self.paddings, strict=True):
@@ -169,7 +170,7 @@ class _Group:
 def _joined(
     models: list[str], told: dict[str, Any], files: list[str], notes: list[str]
 ) -> tuple[dict[str, Any], dict[str, Any] | None]:
-    """Weights and optimizer state out of all ranks' partitions."""
+    """Return the weights and the optimizer state, joined from all ranks' partitions."""
     ranks = [_partition(file) for file in files]
     stage, count = ranks[0]["zero_stage"], ranks[0]["partition_count"]
     stage = int(_STAGES.get(stage, stage))
@@ -188,7 +189,7 @@ def _joined(
         if stage == 3
         else [[number] for number in range(len(shapes))]
     )
-    # The shapes are listed by sub-group.
+    # ZeRO 3 may list the shapes by sub-group. Merge them into the optimizer's groups.
     if stage == 3 and saved and len(shapes) == sum(map(len, numbers)):
         shapes = [
             {name: shape for number in group for name, shape in shapes[number].items()}

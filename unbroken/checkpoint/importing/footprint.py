@@ -1,5 +1,6 @@
-"""Estimate the private memory that a process needs to read a whole checkpoint
-with `open_source`.
+"""Estimate the private memory that a process needs to read a whole checkpoint.
+
+`training/session/start_from.py` uses it to limit how many ranks of a host read at once.
 """
 
 from __future__ import annotations

@@ -39,8 +39,8 @@ class Foreign:
     step: int | None = None
     root: str = ""
     notes: tuple[str, ...] = ()
-    lost: str = ""
-    # The newest checkpoint of an unbroken folder, so an older one may replace it.
+    lost: str = ""  # the quantisation error in words, or "" for an exact source
+    # It is the newest checkpoint of an unbroken folder, so an older one may serve if it is damaged.
     is_newest: bool = False
     rng: dict[int, Any] = field(default_factory=dict)
 
@@ -173,8 +173,10 @@ def _trainer_checkpoint(folder: str, step: int | None) -> str:
 
 
 def _from_trainer(folder: str, names: list[str], lazy: bool) -> Foreign:
-    """A Hugging Face Trainer's folder: weights, and a file each for optimizer, scheduler, scaler
-    and random states, or DeepSpeed's.
+    """Read a Hugging Face Trainer's checkpoint-N.
+
+    It has the weights, and files for the optimizer, scheduler, scaler and random states. Under
+    DeepSpeed, it contains a DeepSpeed checkpoint.
     """
     trainer = read_json(member(folder, _TRAINER_STATE, named_by=folder))
     if not isinstance(trainer, dict):

@@ -1,6 +1,7 @@
 """Load the weights and optimizer state of any source into a live DeepSpeed engine.
 
-Each rank reads only the rows of its ranges.
+`live.py` calls this for `start_from=`. ZeRO gives each rank a range of each flattened parameter,
+with *master* weights from which the updates start. A rank reads only the rows of its ranges.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ def put_optimizer(engine: DeepSpeedView, state: Mapping[str, Any]) -> None:
 def common_extras(
     saved: dict[Any, Any], live: dict[Any, Any]
 ) -> tuple[dict[Any, Any], dict[Any, Any]]:
-    """Leave out the counters of an engine that only one side has.
+    """Return the saved and the live extras, without the engine counters that only one has.
 
     `live` itself is returned if nothing is left out of it.
     """
@@ -154,7 +155,7 @@ def _members(engine: DeepSpeedView) -> list[list[torch.Tensor]]:
 
 
 def _step(optimizer: torch.optim.Optimizer, partition: Partition, value: Any) -> Any:
-    """Torch's optimizers count steps in a tensor, and DeepSpeed's in an integer."""
+    """Convert a step count: torch's optimizers keep a tensor, and DeepSpeed's an integer."""
     if not type(optimizer).__module__.startswith("torch."):
         return int(value)
     group = optimizer.param_groups[partition.group]

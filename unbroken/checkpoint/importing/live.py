@@ -1,4 +1,4 @@
-"""Load a foreign checkpoint into the live objects of a new run.
+"""Implement `start_from=`: load a checkpoint into a new run's live model, optimizer and so on.
 
 Everything is compared first, and one error lists all mismatches.
 
@@ -60,7 +60,7 @@ class StartReport(Struct, frozen=True, kw_only=True):
     left_over: list[str] = []
     notes: list[str] = []
     lost: str = ""
-    # Found while reading this rank's shards: all ranks must load an older checkpoint.
+    # Damage that was found in this rank's shards. All ranks must then load an older checkpoint.
     damage: str = ""
 
     def lines(self) -> list[str]:
@@ -127,7 +127,7 @@ def start_from(
         rank: This rank, which gets its own random state.
         lazy: Read only this rank's shards. The caller must then check the report's `damage` on all
             ranks.
-        below: The step of an earlier report with `damage`.
+        below: Take a checkpoint before this step, at which an earlier call has found `damage`.
 
     Returns:
         What was taken, missing and left over.
@@ -217,7 +217,7 @@ def _weights(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
         return
     live = Live.of(state, parts.model.keys())
     engines = list(_deepspeed_engines(state).values())
-    # The masters keep the precision.
+    # DeepSpeed's master weights keep the source's precision, so its dtype may be converted.
     found = pair(live, parts.model, cast=spec.cast or any(engine.partitions for engine in engines))
     plan.report["notes"] += into_deepspeed.excuse_frozen(live, found) if engines else []
     if spec.strict or not found.pairs:
@@ -379,7 +379,9 @@ def _scaler(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) ->
 
 
 def _extras(state: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan) -> None:
-    """Plan to load extras. Only unbroken runs have them in a known location."""
+    """Plan to load the extras, the script's further state. Only unbroken's runs have them in a
+    known location.
+    """
     saved = (
         foreign.state.get("extras")
         if foreign.format == "unbroken" and isinstance(foreign.state, Mapping)
@@ -412,6 +414,7 @@ def _own_pieces(state: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple
     deferred: dict[int, DeferredTensor] = {}
 
     def stand_in(tensor: DeferredTensor) -> torch.Tensor:
+        # One element in the tensor's shape, so that `flatten` describes it without reading it.
         made = torch.empty((), dtype=tensor.dtype, device="cpu").expand(tensor.shape)
         deferred[made.data_ptr()] = tensor
         return made

@@ -1,5 +1,6 @@
-"""Read an unbroken checkpoint as an import source: a Store's state as saved, or a run's with
-torch's names and numbering.
+"""Read one of unbroken's own checkpoints as an import source, as for `start_from="runs/a@500"`.
+
+A Store's state is returned as it was saved. A run's is converted to torch's state dicts.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from unbroken.store.tiers.disk import DiskTier
 
 
 class Own(NamedTuple):
-    """A checkpoint's state.
+    """The state of one of unbroken's own checkpoints.
 
     `lost` describes its quantisation error. `is_newest` means that the source names no step.
     """
@@ -131,7 +132,7 @@ def _open_lazily(
         if tree is None
         else tree.stored_as
     )
-    # Such as sparse tensors.
+    # The inner tensors of a structured value, such as a sparse tensor, are not deferred.
     structures = tuple(
         at.removesuffix(CLASS_KEY) for at in state.pieces if at.endswith(f"/{CLASS_KEY}")
     )

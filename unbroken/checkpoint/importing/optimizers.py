@@ -55,8 +55,9 @@ def fitted(
 
     Nothing is changed.
 
-    `names` maps ids to names, and `listed` has the source's names by index. Options that differ
-    from the script's are added to `notes`. Raises Unfit with every mismatch.
+    `names` maps the `id` of each live parameter to its name, and `listed` has the source's names by
+    index. Options that differ from the script's are added to `notes`. Raises Unfit with every
+    mismatch.
     """
     groups, state = saved.get("param_groups"), saved.get("state", {})
     live = optimizer.param_groups
@@ -106,7 +107,7 @@ def _order(
     listed: Sequence[str],
     wrong: list[str],
 ) -> dict[Any, torch.Tensor]:
-    """The source's number (or name) of each parameter -> the live one."""
+    """Map the source's number or name of each parameter to the live parameter."""
     found: dict[Any, torch.Tensor] = {}
     for number, (group, saved) in enumerate(zip(optimizer.param_groups, groups, strict=True)):
         labels = list(saved["params"])

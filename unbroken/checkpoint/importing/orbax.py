@@ -288,7 +288,7 @@ def _open(folder: str, name: str, tree: _Tree) -> Any:
 
 
 def _damaged(where: str, error: ValueError) -> Damaged:
-    # The rest lists TensorStore's source locations.
+    # From " [" on, the message only lists TensorStore's source locations.
     return Damaged(where, str(error).partition(" [")[0])
 
 

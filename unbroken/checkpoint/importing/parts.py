@@ -1,5 +1,7 @@
-"""Classify the entries of a foreign state as weights, optimizers, schedulers, scaler, progress or
-unrecognised.
+"""Classify the entries of a foreign state as weights, optimizers, schedulers, scaler or progress.
+
+Scripts choose their own keys, such as "model", "state_dict" or "net" for the weights. An entry is
+recognised by a list of usual keys, and by the form of its value.
 """
 
 from __future__ import annotations
@@ -70,10 +72,10 @@ _VERSIONS = ("pytorch-lightning_version",)
 
 @dataclass(kw_only=True)
 class Parts:
-    """Parts by what they are.
+    """The recognised entries of a foreign state.
 
-    Several optimizers or schedulers are listed in their order, under their keys where they have
-    any.
+    A single optimizer or scheduler has the key "". Several have their own keys, or else their
+    indices. `names` has each optimizer's parameter names, if the source lists them.
     """
 
     model: Mapping[str, torch.Tensor] = field(default_factory=dict)
@@ -129,7 +131,7 @@ def _inside(state: Mapping[Any, Any], parts: Parts) -> Mapping[Any, Any]:
 
 
 def _take(state: Mapping[Any, Any], names: tuple[str, ...], take: Any) -> set[str]:
-    """Let `take` have the first of the named values that it accepts."""
+    """Offer the values of `names` to `take` until it accepts one. Return that name in a set."""
     for name in names:
         if name in state and take(state[name], name):
             return {name}
@@ -179,7 +181,10 @@ def _is_scheduler(value: Any) -> bool:
 
 
 def _keyed(value: Any, into: dict[str, Mapping[str, Any]], is_one: Any) -> bool:
-    """Accept one object, a list or dict of them, or nothing."""
+    """Add one object, or a list or dict of them, to `into`. Return False for any other form.
+
+    None and an empty container are accepted, and add nothing.
+    """
     if value is None or (isinstance(value, dict | list) and not value):
         return True
     if is_one(value) and not (value and all(is_one(one) for one in value.values())):

@@ -12,10 +12,10 @@ _NUMPY_WORDS = 624
 
 
 def as_streams(saved: Any, device: str) -> dict[str, Any]:
-    """{"python": random.getstate(), "numpy": numpy.random.get_state(), "cpu": tensor, "cuda":
-    tensor} for `RngState.write`.
+    """Convert the contents of a Trainer's `rng_state.pth` for `RngState.write`.
 
-    ValueError where something is missing or is no such state.
+    `saved` has "python" (`random.getstate()`), "numpy" (`numpy.random.get_state()`), "cpu" and
+    perhaps "cuda" (tensors). Raises ValueError if a state is missing or invalid.
     """
     if not isinstance(saved, dict) or not {"python", "numpy", "cpu"} <= saved.keys():
         raise ValueError("python, numpy and cpu are not all there")

@@ -1,6 +1,6 @@
-"""safetensors: one file, or several with `model.safetensors.index.json`.
+"""Read safetensors weights: one file, or several with `model.safetensors.index.json`.
 
-JSON and the tensors' bytes: there is nothing to execute.
+The format holds only JSON and the tensors' bytes, so there is nothing to execute.
 """
 
 from __future__ import annotations
@@ -54,16 +54,16 @@ def read_safetensors(path: str) -> dict[str, torch.Tensor]:
         )
     try:
         with safe_open(path, framework="pt", device="cpu") as opened:
-            # It is no dict.
+            # `opened` is not a dict, so `keys()` is needed.
             return {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118
     except (SafetensorError, ValueError, RuntimeError, OverflowError, KeyError, TypeError) as error:
         raise Damaged(path, f"is not a valid safetensors file ({str(error)[:200]})") from error
 
 
 def read_shards(folder: str) -> dict[str, torch.Tensor]:
-    """The tensors of all files that an index names.
+    """Return the tensors of all files that the folder's index names.
 
-    Refused for names outside the folder, Damaged where index and files disagree.
+    Raises Refused for a name outside the folder, and Damaged if the index and the files disagree.
     """
     place = member(folder, INDEX, named_by=folder)
     content = read_json(place)
@@ -89,9 +89,9 @@ def read_shards(folder: str) -> dict[str, torch.Tensor]:
 
 
 def weights_of(folder: str) -> dict[str, torch.Tensor] | None:
-    """The weights of a folder, from shards or one file; None where there are none.
+    """Return a folder's weights from its shards or its one file, or None if it has none.
 
-    Refused where two files could be meant.
+    Raises Refused if several files could be meant.
     """
     if os.path.lexists(os.path.join(folder, INDEX)):
         return read_shards(folder)

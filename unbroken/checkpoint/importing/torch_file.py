@@ -187,7 +187,8 @@ def _members(file: BinaryIO, size: int, path: str) -> tuple[dict[str, range], by
                     "torch.save instead"
                 )
             raw = b""
-            # torch.serialization.set_crc32_options(False): it holds no checksums.
+            # After `torch.serialization.set_crc32_options(False)`, all checksums are 0. zipfile
+            # skips the check for a member without the attribute.
             if all(info.CRC == 0 for info in infos):
                 for info in infos:
                     del info.CRC
@@ -247,7 +248,7 @@ def _check_zip(infos: list[zipfile.ZipInfo], size: int, path: str) -> None:
     for info in sorted(infos, key=lambda info: info.header_offset):
         if info.header_offset < last:
             raise Damaged(path, f"its member {info.filename[:100]!r} overlaps another one")
-        last = info.header_offset + 30 + info.file_size
+        last = info.header_offset + 30 + info.file_size  # a local header has at least 30 bytes
     if last > size:
         raise Damaged(path, f"is cut short: {size} bytes where at least {last} must be")
 

@@ -43,12 +43,14 @@ SCALARS = frozenset(f"{module}.scalar" for module in _NUMPY)
 
 
 def _tensor(storage: torch.Tensor, offset: int, size: Any, stride: Any, *rest: Any) -> torch.Tensor:
-    """`rest` holds requires_grad and hooks, then optionally a dtype and the conjugate and negative
+    """Stand in for torch's `_rebuild_tensor` functions.
+
+    `rest` holds requires_grad and hooks, then optionally a dtype and the conjugate and negative
     bits.
     """
     dtype = next((one for one in rest[2:] if isinstance(one, torch.dtype)), storage.dtype)
     flags = next((one for one in rest[2:] if isinstance(one, dict)), {})
-    # Checks the bounds.
+    # `as_strided` checks that the view lies inside the storage.
     tensor = _typed(storage.untyped_storage(), dtype).as_strided(size, stride, offset)
     tensor = tensor.conj() if flags.get("conj") else tensor
     return torch._neg_view(tensor) if flags.get("neg") else tensor

@@ -26,7 +26,7 @@ _INNER = re.compile(r"(?:(?<=^)|(?<=\.))(?:module|_orig_mod)\.")
 
 @dataclass
 class Pairing:
-    """The matched pairs of foreign and live tensors, and the mismatches.
+    """The source's name for each live tensor (`pairs`), and the mismatches.
 
     `stripped` describes the ignored prefixes.
     """
