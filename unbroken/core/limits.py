@@ -108,10 +108,8 @@ WARD_SILENT_S = 2.0
 """After a failure, a node stands in for another one whose agent is silent for this long."""
 
 LEAVE_WAIT_S = 10.0
-"""How long a periodic snapshot may wait for a slot, and so may that of a single-process run that
-leaves its loop early.
-
-Without that snapshot, finished steps would be recomputed.
+"""The longest wait for a slot, for a periodic snapshot or when a single-process run leaves its loop
+early. Without that snapshot, finished steps would be recomputed.
 """
 
 CONNECT_TIMEOUT_S = 20.0
