@@ -2,6 +2,10 @@
 
 Import each by name: `unbroken` itself imports none of them.
 
+Most are subclasses of `Adapter`, which reports a library's loop to a run, so start at `adapter.py`.
+`follow.py` is the adapter for a plain PyTorch loop, and `attaching.py` adds one under `--attach`.
+`dcp` only stores the state dicts that a script passes to `torch.distributed.checkpoint`.
+
 Decisions that span several modules:
 
 - Callbacks wrap private trainer methods: No event exposes the data position, and some libraries

@@ -154,7 +154,7 @@ class AcceleratedRun(Controls):
             dataset=getattr(loader, "dataset", None),
             settings=_settings(accelerator, loader),
             batches_per_step=accelerator.gradient_accumulation_steps * accelerator.num_processes,
-            # `epochs` decides, when the script's code before the loop has run.
+            # `_before_first_epoch` decides whether there is repeated code to undo.
             has_start_hooks=False,
         )
         if extras is not None:
@@ -216,7 +216,9 @@ class AcceleratedRun(Controls):
 
 
 class _AcceleratedLoop(Adapter):
-    """Turns the script's iteration into an adapter's events. The constructor opens the run."""
+    """The adapter behind `AcceleratedRun`, which turns the script's iteration over epochs and
+    batches into the events of `Adapter`. The constructor opens the run.
+    """
 
     package = "accelerate"
     untested = UNTESTED
@@ -239,8 +241,8 @@ class _AcceleratedLoop(Adapter):
         self.open()
         self.resume_order.restore_loader()
 
-        # Another batch split may round the position down to 0. The code at the start of that epoch
-        # has run nevertheless.
+        # Decide this before the conversion below. Another batch size may round the position down to
+        # 0, although the code at the start of that epoch has run.
         self._resumes_mid_epoch = self._progress.batches > 0
         if (change := self.own_loop.split_change) is not None:
             self._progress.batches = change.batches(self._progress.batches)
@@ -336,9 +338,10 @@ class _AcceleratedLoop(Adapter):
         super().close()
 
     def _before_first_epoch(self) -> None:
-        """Prepare for the script's code at the start of the epoch.
+        """Prepare for the script's code at the start of the first epoch after a restart.
 
-        Only a snapshot from between two epochs does not include it.
+        The snapshot already includes the effects of that code, so they must be undone afterwards.
+        The exception is a snapshot from between two epochs.
         """
         if self._resumes_mid_epoch or not self.own_loop.completed:
             self.resume_order.remember()
@@ -350,8 +353,8 @@ class _AcceleratedLoop(Adapter):
         is_mid_epoch = self._resumes_mid_epoch and not self.loop_phase.has_started
         self._done = self._progress.batches if is_mid_epoch else 0
         if is_mid_epoch and self._engine is not None:
-            # `sync_gradients` follows this count, and the engine's update may have been between two
-            # of them.
+            # Accelerate derives `sync_gradients` from this count. DeepSpeed's engine updates by its
+            # own count, so the snapshot may be from the middle of Accelerate's accumulation.
             self.trainer.step = self._done
         self.resume_order.position_loader(self.epoch, self._done, is_mid_epoch=is_mid_epoch)
         self.enter_loop()
@@ -369,6 +372,7 @@ class _AcceleratedLoop(Adapter):
         return batch
 
     def _left(self, frame: FrameType | None) -> None:
+        """The script has left its loop. Save the last boundary if an exception was the cause."""
         if not is_break(frame):
             self.own_loop.rescue()
 

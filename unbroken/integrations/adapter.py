@@ -1,4 +1,7 @@
-"""The base class that connects a training stack's own loop to a run.
+"""The base class that connects a training library's loop to a run.
+
+Such a library, like Lightning or torchtitan, is a *stack*. A *batch split* is the batch size, the
+gradient accumulation and the number of ranks together.
 
 docs/adapters.md explains how to write an adapter.
 
@@ -190,7 +193,10 @@ class LoopPhase(enum.Enum):
 
 
 def _if_open(event: Callable[Concatenate[A, P], None]) -> Callable[Concatenate[A, P], None]:
-    """Ignore an event if there is no run, so that a subclass need not check. It is metered."""
+    """Make an event method do nothing if there is no run, so that a subclass need not check.
+
+    The method's time also counts towards unbroken's overhead (`metered`).
+    """
     measured = metered(event)
 
     @functools.wraps(event)
@@ -642,13 +648,14 @@ class Adapter:
     # -- opening -----------------------------------------------------------------------------------
 
     def _require_fit(self, objects: list[Any], prepare: Callable[[], None] = do_nothing) -> None:
+        """Set `is_unfit` if the installed libraries lack a name that these objects need."""
         self.is_unfit = not fits_libraries(
             self.directory, objects, prepare=prepare, options=self.run_options
         )
 
     def _open(self) -> None:
         setup = self._described = self.describe()
-        if self.may_train_unprotected:  # the others have checked before
+        if self.may_train_unprotected:  # `follow` has already called `require_libraries`
             given = setup.model, setup.wrapper, setup.optimizer, setup.scaler, setup.loader
             self._require_fit(live_objects(*given))
             if self.is_unfit:
@@ -667,7 +674,7 @@ class Adapter:
         self.safeguard = self.own_loop.safeguard
         self.loop_phase = LoopPhase.READY
         order.connect(self.own_loop, setup.batches_per_step)
-        # Unless the training loader is known, it could be taken for one of the others.
+        # `find` looks for evaluation loaders, and must know the training loader to exclude it.
         if setup.loader is not None:
             order.evaluation.find(setup.loader)
         if self.is_resumed:

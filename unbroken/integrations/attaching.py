@@ -1,6 +1,8 @@
 """Put an adapter around a trainer's training method, for `unbroken run --attach`.
 
-The import hooks call the `patch_` functions.
+For example, after `patch_transformers`, `Trainer.train()` adds an `UnbrokenCallback` by itself.
+
+`worker/attach/import_hooks.py` calls each `patch_` function when its library is imported.
 
 Each process that imports a trainer also imports this file, so the adapters are imported only when a
 training starts.
@@ -106,7 +108,7 @@ def patch_lightning(module: ModuleType) -> None:
     def _fit_impl(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         if attachment_in_force() is None:
             return fit(trainer, *args, **kwargs)
-        # Lightning sets its own later.
+        # Prefer the environment, because Lightning sets `global_rank` only later.
         rank = int(environment("RANK") or environment("LOCAL_RANK") or trainer.global_rank)
         if trainer.fast_dev_run or any(
             _classes(callback) & _LIGHTNING_SEARCHES for callback in trainer.callbacks
@@ -202,7 +204,7 @@ def _fits(directory: str, adapter: str, *objects: object) -> bool:
 
 
 def _adopt_num_nodes(strategy: Any) -> None:
-    """Follow a job that has shrunk or grown.
+    """Give Lightning the launcher's number of nodes, after a job has shrunk or grown.
 
     Lightning would refuse a `num_nodes` that is not the launcher's.
     """

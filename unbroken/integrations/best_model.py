@@ -1,6 +1,9 @@
 """Write a trainer's best checkpoint again if it was lost with the disk of a node.
 
-This waits for the end of the training, when the live model is free and no better checkpoint can
+For example, a Trainer saves its best model as `checkpoint-500` on a local disk, and the job
+restarts on another node. `load_best_model_at_end` would fail, but the run has kept that step.
+
+Adapters call this at the end of training, when the live model is free and no better checkpoint can
 follow. The trainer's own code then writes the run's copy of the weights, so the files have its
 format under any kind of sharding.
 """
@@ -18,9 +21,10 @@ from unbroken.training.own_loops.own_loop import OwnLoop
 
 
 def keep_best_option(metric: str, mode: str) -> dict[str, Any]:
-    """Return the option for a trainer's monitored metric, or none if the journal cannot have it.
+    """Return the run option `keep_best` for a trainer's monitored metric, or {} if the journal
+    cannot have a metric of that name.
 
-    ModelCheckpoint monitors "step" to keep its newest files.
+    For example, ModelCheckpoint monitors "step" to keep its newest files.
     """
     try:
         retention.best(f"{metric} {mode}")
@@ -30,7 +34,7 @@ def keep_best_option(metric: str, mode: str) -> dict[str, Any]:
 
 
 def restore_for_trainer(trainer: Any, loop: OwnLoop) -> bool:
-    """Call on all ranks of a Hugging Face Trainer.
+    """Write a Hugging Face Trainer's best checkpoint again if it is missing. Call on all ranks.
 
     Returns True if this has also done the work of `load_best_model_at_end`.
     """
@@ -47,6 +51,7 @@ def restore_for_trainer(trainer: Any, loop: OwnLoop) -> bool:
     is_lost = args.should_save and not os.path.isdir(state.best_model_checkpoint or folder)
     if not best.first_named(name if is_lost else ""):
         return False
+    # The run's steps lag behind the Trainer's if it began from one of the Trainer's checkpoints.
     step = int(number) - (state.global_step - loop.completed)
     if not _can_restore(loop, step, folder, reports=is_lost):
         return False
@@ -65,7 +70,7 @@ def restore_for_trainer(trainer: Any, loop: OwnLoop) -> bool:
 
 
 def restore_for_lightning(trainer: Any, loop: OwnLoop, averages: Any) -> None:
-    """Call on all ranks of Lightning's Trainer.
+    """Write each ModelCheckpoint's best file again if it is missing. Call on all ranks.
 
     `averages` holds the models that callbacks may save in place of the trained one.
     """
@@ -97,8 +102,9 @@ def restore_for_lightning(trainer: Any, loop: OwnLoop, averages: Any) -> None:
 
 
 def _can_restore(loop: OwnLoop, step: int | None, path: str, *, reports: bool) -> bool:
-    """The last step is needed too: its weights are read again afterwards, so that no copy of them
-    takes memory.
+    """Return True if the run has kept both `step` and its last step. With `reports`, log that.
+
+    The last step's weights are read again afterwards, so that no copy of them takes memory.
     """
     is_stored = {step, loop.completed} <= set(BestWeights(loop.session).stored_steps())
     if reports and is_stored:
@@ -124,7 +130,8 @@ def _move_unless_present(source: str, target: str) -> None:
 
 
 def _weights_only(checkpoint: dict[str, Any], progress: dict[str, Any]) -> dict[str, Any]:
-    """Remove what belongs to the last step.
+    """Remove the last step's optimizer and loop state from a Lightning checkpoint, and set its
+    counters to those of the best step, which are in `progress`.
 
     Lightning's own `weights_only` would skip the callbacks that put in averaged weights.
     """

@@ -1,4 +1,9 @@
-"""Look at a run before it can be opened, to tell a framework how to start."""
+"""Look into a run folder before the run can be opened, to tell a trainer how to start.
+
+An adapter can open the run only when the model and the optimizer exist. But a trainer has by then
+read its own checkpoint and created its loader. For example, `train(resume_from_checkpoint=True)`
+must not load `checkpoint-500` if the run has reached step 730.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,7 @@ _NO_PLAN = StepSplit(0, 0, 0)
 
 
 class ExistingRun:
-    """What a callback's folder holds.
+    """Answers an adapter's questions about a run folder, which may still be empty.
 
     Call the methods on all ranks. Only rank 0 reads, and all get its answer.
 
@@ -133,7 +138,9 @@ class ExistingRun:
         return self._on_rank_0(self._read_batch_size)
 
     def planned_split(self, given: StepSplit) -> StepSplit | None:
-        """Return the split whose steps the run keeps, or None. `given` is the script's."""
+        """Return the batch size, accumulation and number of ranks whose global batch the run keeps,
+        or None if it keeps none. `given` has the script's values. See `data/kept_batch.py`.
+        """
         if self._config.batch_scaling != "keep" or self._config.resume == "never":
             return None
 
@@ -224,9 +231,9 @@ class ExistingRun:
 
 
 def _is_ahead(named: NamedCheckpoint, repository: Repository) -> bool:
-    """Return True if the run has not reached this checkpoint.
+    """Return True if the run has not reached the step of this checkpoint of the trainer's.
 
-    It then resumes exactly, and from an earlier step.
+    The run then starts no branch. It resumes exactly, from its own earlier step.
     """
     first = repository.facts.options.get("started_from", {}).get("step") or 0
     newest = max((commit.step for commit in repository.visible(lossy=True)), default=0)
@@ -244,16 +251,19 @@ def _is_newly_named(named: NamedCheckpoint, heads: Heads | None, repository: Rep
 
 
 def start_record(directory: str) -> None:
-    """Note in an open run that what its launches name is recorded from now on. Call on rank 0."""
-    # The run is then taken for one of an earlier release.
+    """Create the record of which trainer checkpoint each launch names (`store/heads.py`).
+
+    Call on rank 0, once the run is open.
+    """
+    # If this fails, `_is_newly_named` takes the run for one of a release without that record.
     with contextlib.suppress(UnbrokenError, OSError):
         if read_heads(directory) is None and holds_run(directory):
             write_heads(directory, Heads())
 
 
 def must_resume(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options for a run that has replaced the framework's checkpoint.
+    """Return the options for a run that `takes_precedence` over the trainer's checkpoint.
 
-    A fresh start would silently lose both.
+    If the run then started afresh, the job would silently lose the state of both.
     """
     return {**options, "resume": "must"}

@@ -215,7 +215,7 @@ class FollowedRun(Controls):
         self._control(self._adapter.own_loop)
         parts = self._loop.state.parts
         self._evaluation = self._adapter.resume_order.evaluation
-        # Before another batch split can round it down to 0.
+        # Decide this before `_resume`, where another batch size may round the position down to 0.
         self._resumes_mid_epoch = self._position.done > 0
         self._overflows = Overflows(parts.scaler)
         self._evaluation.find(loader)
@@ -241,7 +241,7 @@ class FollowedRun(Controls):
             settings={"loader": "plain", "world_size": world_size},
             batches_per_step=world_size,
             dataset=getattr(self._training_loader, "dataset", None),
-            has_start_hooks=False,  # `_begin_epoch` decides
+            has_start_hooks=False,  # `_begin_epoch` decides whether repeated code must be undone
             resplit=self._resplit,
             refuses_other_job=False,
             discovery=lambda: Roots(
@@ -386,7 +386,10 @@ class FollowedRun(Controls):
             self._loop.save_now()  # the end came unannounced, after the last step's boundary
 
     def _rest_of_epoch(self, loader: PlainLoader) -> Iterator[tuple[Any, str]]:
-        """If the loader cannot be moved to its position, this yields its first batches."""
+        """Return the epoch's remaining batches.
+
+        If the loader cannot be moved to the saved position, return as many from the epoch's start.
+        """
         loop, epoch, done = self._loop, self._position.epoch, self._position.done
         if not done:
             return loader.iterate(epoch, 0, loop.streams)
@@ -499,7 +502,7 @@ class FollowedRun(Controls):
             )
         if self._adapter.loop_phase.has_started:  # the script has left an earlier loop
             self._loop.enter()
-        # It undoes the draws since `follow`, which came before the checkpoint too.
+        # This undoes the random draws since `follow`. A restored state already includes them.
         self._adapter.enter_loop()
         if not attempt():  # a new launch continues the run
             self._position.has_left = False
@@ -534,8 +537,8 @@ class FollowedRun(Controls):
 
     @property
     def _is_last_epoch(self) -> bool:
-        """Inside `Join`, other ranks may still have batches, so the end of this rank's says
-        nothing.
+        """Whether this is known to be the last epoch. Inside DDP's `Join` it is not, because other
+        ranks may still have batches when this rank's have ended.
         """
         return self._position.epoch + 1 == self._num_epochs and not self._loop.joins.is_inside
 

@@ -39,9 +39,9 @@ class CallbackOptions:
 
 
 def has_user_hooks(owners: Iterable[Any], names: Sequence[str]) -> bool:
-    """Return whether user code implements any of the named methods.
+    """Return whether user code implements any of the named hooks, such as `on_train_begin`.
 
-    If not, a restart needs no copy of the state to undo them.
+    A restart runs those hooks again, and needs a copy of the state to undo a user's changes.
     """
     hooks = (getattr(owner, name) for owner in owners for name in names)
     return any(not str(getattr(hook, "__module__", "")).startswith(_FRAMEWORKS) for hook in hooks)

@@ -1,5 +1,6 @@
 """Let a new attached job train unprotected if an installed library lacks a name that we need (I23).
 
+For example, a new release of transformers may rename a private method that our adapter wraps.
 Every entry point asks `fits_libraries` before it changes anything. All ranks have the same
 libraries, so they decide alike without a message.
 
@@ -85,7 +86,7 @@ def require_libraries(objects: Iterable[object]) -> None:
 
 
 def warn_of_old_libraries(objects: Iterable[object]) -> None:
-    """Name each library below its floor that runs the steps of a training with these objects.
+    """Warn of each library that runs these objects' steps and is below its minimum version (floor).
 
     The floors do not apply to other uses. For example, a script's own loop may train a model of any
     version of transformers. A trainer's own version is checked by its adapter.
@@ -135,7 +136,7 @@ def _lack_of(names: Iterable[str], message: str) -> MissingNames:
 
 
 def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) -> None:
-    # Each process that imports a trainer imports this file too, and this one takes long.
+    # This import is slow, and each process that imports a trainer imports this file too.
     from unbroken.training.config import Options, configure
 
     if has_run(directory):

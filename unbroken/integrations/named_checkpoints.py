@@ -1,5 +1,8 @@
-"""Tell whether a launch names one of a trainer's older checkpoints, or merely its newest, as a
-script that resumes by itself does.
+"""Tell whether a launch names one of a trainer's older checkpoints, or merely its newest.
+
+A person who passes `checkpoint-500` while `checkpoint-900` exists wants to go back, so
+`ExistingRun.go_back_to` starts a branch. A script that resumes by itself passes its newest
+checkpoint at each start, and the run must simply continue. There is one `of_` function per trainer.
 
 A checkpoint is older if a complete one beside it has a higher step and was written later. Scripts
 find their newest checkpoint by either of the two, and these differ once a job has gone back and
@@ -22,7 +25,7 @@ from unbroken.state.megatron.records import TRACKER_FILE
 
 
 class NamedCheckpoint(NamedTuple):
-    """A complete checkpoint of the trainer's own that a launch asks for."""
+    """A complete checkpoint in the trainer's own format that a launch asks to resume from."""
 
     path: str
     step: int

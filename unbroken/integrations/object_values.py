@@ -234,6 +234,7 @@ class _ObjectEncoder(Encoder):
         return ["stateful", name_of(cls), attributes, self.value(path, _state_of(value), depth)]
 
     def _are_attributes_storable(self, path: str, value: Any, depth: int) -> bool:
+        """Encode the object on trial, to learn if its attributes are storable and small."""
         cls: Any = type(value)
         if not can_rebuild(cls):
             return False

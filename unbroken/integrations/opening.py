@@ -2,7 +2,7 @@
 (I23).
 
 Nothing has been restored then, so the job is as it would have been without us. An error in a
-restore still ends the job.
+restore still ends the job. `Adapter.open` calls `try_to_open`.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ def _open_unless_faulty(directory: str, open_run: Callable[[], None]) -> bool:
         if is_own_fault(error):
             is_first = not dist.is_initialized() or c10d._get_default_store().add(notice, 1) == 1
             return True
-        # The other ranks see only that one has dropped out.
+        # If the bug struck another rank, this one sees only that a peer has dropped out. It looks
+        # for that rank's notice in torch's key-value store.
         return getattr(error, "exit_code", 1) not in FINAL_EXIT_CODES and _is_posted(notice)
 
     def warn(reason: str) -> None:

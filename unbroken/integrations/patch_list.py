@@ -96,7 +96,7 @@ def _try(module: str) -> ModulePatch:
     before = applied_patches()
     error = ""
     try:
-        with contextlib.redirect_stdout(sys.stderr):  # some libraries greet
+        with contextlib.redirect_stdout(sys.stderr):  # some libraries print at import
             patch(importlib.import_module(module))
     except Exception as failure:  # noqa: BLE001  a job would train without this patch
         error = describe(failure)

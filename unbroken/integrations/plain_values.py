@@ -36,14 +36,17 @@ _named: set[tuple[str, type]] = set()
 
 
 def copied(value: Any) -> Any:
-    """Containers are copied, and are plain ones; a tensor in them is never changed in place."""
+    """Copy nested mappings and lists into plain dicts and lists.
+
+    Tensors are shared, because the trainer never changes them in place.
+    """
     if isinstance(value, Mapping):
         return {key: copied(inner) for key, inner in value.items()}
     return [copied(inner) for inner in value] if isinstance(value, list) else value
 
 
 def filled(live: Any, saved: Any, device: torch.device) -> Any:
-    """Move the tensors in `saved` to the device.
+    """Return a restored value with its tensors on `device`. `live` is the value that it replaces.
 
     Live dicts are filled in place, because some are defaultdicts.
     """
@@ -80,7 +83,9 @@ def as_json(value: Any, _outer: tuple[int, ...] = ()) -> Any:
 
 
 def storable(value: Any, name: str, objects: ObjectCodec | None = None) -> Any:
-    """Return a state in which `objects` has encoded all that would come back with another type.
+    """Return a version of a nested state that a snapshot can hold. `with_live` undoes this.
+
+    `objects` encodes each part that would otherwise come back with another type.
 
     `LEFT_OUT` takes the place of a value that cannot be stored, and a warning names the first one
     of each type. A state with only plain data is returned as it is.
@@ -173,7 +178,10 @@ def with_live(
         return ABSENT
 
     def unused_live_at(path: tuple[Any, ...]) -> Any:
-        """The set-up may have one object in two places, as in `self.best = self.average`."""
+        """Return the live object to fill, or ABSENT if it was filled for another path already.
+
+        The set-up may have one object in two places, as in `self.best = self.average`.
+        """
         live = live_at(path)
         return ABSENT if any(live is one for one in decoded.values()) else live
 

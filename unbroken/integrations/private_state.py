@@ -35,7 +35,9 @@ _CONTAINERS = (Kind.DICT, Kind.SEQUENCE, Kind.TUPLE)
 
 
 class PrivateState:
-    """The library's attributes of a trainer's callbacks. Create it before the restore.
+    """Saves and restores the attributes that library code assigns on a trainer's callbacks.
+
+    Create it before the restore, so that it sees the values that the set-up has made.
 
     Args:
         callbacks: The trainer's callbacks.
@@ -104,6 +106,7 @@ class PrivateState:
         return {"values": values, "packed": packed} if values or packed else {}
 
     def _is_own(self, label: str, value: Any) -> bool:
+        """Return True if the callback's own state, such as its `state_dict`, has this object."""
         return any(value is one for one in self._own_state(self._callbacks[label]).values())
 
 

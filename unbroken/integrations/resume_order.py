@@ -1,6 +1,8 @@
 """The order in which an adapter restores the loaders and the random number generators.
 
-An exact resume depends on it.
+Suppose that a snapshot is from batch 70 of a shuffled epoch. The loader must draw the same order
+again, so the generators first go back to the start of the epoch (`position_loader`). This is the
+*replay*. After the first fetch, they return to their state at batch 70 (`after_fetch`).
 """
 
 from __future__ import annotations
@@ -27,14 +29,14 @@ from unbroken.training.rewind import Rewind
 
 
 class ResumeOrder:
-    """`Adapter` calls this from its events.
+    """Holds the loaders and the restored generator state for `Adapter`, whose events call it.
 
     A subclass needs it only if its stack creates or reads the loader at unusual moments.
 
     Attributes:
         evaluation: The other loaders, whose workers are resumed too.
-        is_replaying: Whether the loader is repeating the start of an epoch. The generators are its
-            own until `after_fetch`.
+        is_replaying: Whether the loader is repeating the start of an epoch. Nothing else may set
+            the generators until `after_fetch`.
     """
 
     def __init__(self) -> None:
@@ -115,7 +117,7 @@ class ResumeOrder:
         self._is_unplaced = True
 
     def after_fetch(self) -> None:
-        """See `Adapter.after_fetch`."""
+        """End the replay, if there is one, and bring the generators back to the restored step."""
         if self._loader is None:
             return
         if self.is_replaying:
@@ -166,7 +168,7 @@ class ResumeOrder:
             converted not in (None, change.now["batches"])
             and converted % change.now["accumulation"]
         )
-        if is_inside_step and "planned_ranks" in change.now:  # only whole steps are dealt
+        if is_inside_step and "planned_ranks" in change.now:  # a kept batch needs whole steps
             return None
         return converted
 
@@ -208,7 +210,10 @@ class ResumeOrder:
             self._loop.restore_errors.at_work = TRAINING_DATA
 
     def _begin_epoch_again(self, epoch: int, done: int) -> None:
-        """The trainer still counts `done` batches, so the rest of its epoch gets the first ones."""
+        """Start the epoch from its first batch, because the data position could not be restored.
+
+        The trainer still counts `done` batches, so the rest of its epoch gets the first ones.
+        """
         loop = self._loop
         self.loader.begin(epoch, loop.streams)
         if done:
@@ -217,8 +222,9 @@ class ResumeOrder:
 
     def _end_resumed_step(self, *, is_mid_epoch: bool) -> None:
         """Make the loader's replay lead to the state after the repeated evaluation."""
-        # Once the replay has begun, the state is whole again only after the next fetch.
-        # The saved position is that of the earlier split.
+        # Pass the boundary now: during the replay, the state is not fit for a snapshot. After a
+        # change of the batch split there is no snapshot, because the saved position has the old
+        # split.
         if is_mid_epoch and self._loop.split_change is not None:
             self._loop.pass_boundary()
         elif is_mid_epoch:

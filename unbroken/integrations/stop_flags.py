@@ -1,5 +1,9 @@
 """Tell a pause from early stopping, although a trainer has one flag for both (I25).
 
+The flag is Lightning's `should_stop` or Hugging Face's `should_training_stop`. A callback may set
+it because the loss has stopped falling, or because the job's time is up. The adapters watch the
+flag, and this module judges by the code that sets it.
+
 Early stopping follows from the metrics, and finishes the training. Any other stop is a pause, which
 the next launch continues. In doubt it is a pause: that mistake trains on when a person asks for it,
 while the other one passes half a training for a result.
@@ -69,7 +73,10 @@ def _requesting_frames(frame: FrameType) -> list[FrameType]:
 
 
 def _is_signal_handler(frame: FrameType) -> bool:
-    """A handler gets the frame that the signal has interrupted, which says nothing of the stop."""
+    """Return True if `frame` has its caller's frame as an argument, as a signal handler does.
+
+    The frames above a handler are those that the signal interrupted, and say nothing of the stop.
+    """
     names, rest, _, values = inspect.getargvalues(frame)
     arguments = [*map(values.get, names), *values.get(rest or "", ())]
     return any(argument is frame.f_back for argument in arguments)
@@ -89,7 +96,10 @@ def _requester(frame: FrameType) -> str:
 
 
 def _is_early_stopping(frames: list[FrameType]) -> bool:
-    """Judge by the names that the functions of these frames have and use."""
+    """Return True if these frames' functions seem to stop the training because of a metric.
+
+    This goes by the names that they have and use. Any use of a clock or a file means a pause.
+    """
     names = {name for frame in frames for name in (frame.f_code.co_name, *frame.f_code.co_names)}
     if names & CLOCKS_AND_FILES:
         return False

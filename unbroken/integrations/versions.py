@@ -1,4 +1,8 @@
-"""Check that the installed version of a framework is supported."""
+"""Check that the installed version of a framework is supported.
+
+A version below the minimum (its *floor*) is refused, and an untested newer one causes a warning.
+The *shortcuts* are the patches of `fast_start`, which stay off on untested versions.
+"""
 
 from __future__ import annotations
 

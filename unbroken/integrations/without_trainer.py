@@ -1,4 +1,9 @@
-"""Tell a training that has no run what it lacks, and start the guard of its own checkpoints."""
+"""Warn when an attached job trains in a loop that no adapter follows, and so has no snapshots.
+
+For example, a plain PyTorch loop runs under `--attach` without `--loops`. The import hooks call the
+`patch_` functions, which notice its first backward pass or optimizer step. The user is told how to
+protect the loop, and `worker/job_files/own_checkpoints.py` begins to guard the files that it saves.
+"""
 
 from __future__ import annotations
 
@@ -126,6 +131,7 @@ def patch_keras(module: ModuleType) -> None:
 
 
 def _may_open_run() -> bool:
+    """Return True if a trainer, a `--loops` hook or the script itself may still open a run."""
     if _is_settled or is_turned_off() or has_trained():
         return False
     sites = sys.modules.get("unbroken.integrations.loops.sites")

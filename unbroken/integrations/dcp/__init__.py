@@ -124,6 +124,8 @@ class StorageWriter(TorchStorageWriter):
         self._lineage = check_lineage(lineage)
         self._place: CheckpointLocation | None = None
         self._travelled: Loaded | None = None
+        """What the parent had loaded, if this writer was pickled to an asynchronous saver process.
+        """
 
     def reset(self, checkpoint_id: Url | None = None) -> None:
         self._place = (
@@ -136,14 +138,14 @@ class StorageWriter(TorchStorageWriter):
                 "use_collectives=False is not supported, because all ranks commit a checkpoint "
                 "together: leave it out"
             )
-        _ = self._step_now  # a missing one is said before anything is planned
+        _ = self._step_now  # raises if there is no step, before anything is planned
 
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
         return plan
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
         if len(plans) == 1:
-            return plans  # begun in write_data, when it is known that everything can be stored
+            return plans  # `write_data` plans the save, once it knows that all can be stored
         ticket = self._plan(plans)
         return [
             dataclasses.replace(plan, storage_data=(ticket, rank))
@@ -168,7 +170,8 @@ class StorageWriter(TorchStorageWriter):
         if isinstance(plan.storage_data, tuple):
             receipt = write(*plan.storage_data)
         else:
-            # Until `finish` has ended: threads of one process may save at the same time.
+            # A single rank saves. Its threads may save at the same time, so hold the folder's lock
+            # until `finish` has ended.
             folder.wait_alone()
             try:
                 receipt = write(self._plan([plan]), 0)
@@ -177,7 +180,7 @@ class StorageWriter(TorchStorageWriter):
                 folder.alone.release()
                 raise
         done: Future[list[WriteResult]] = Future()
-        own = WriteResult(MetadataIndex(""), 0, receipt)  # of a rank without items, too
+        own = WriteResult(MetadataIndex(""), 0, receipt)  # even a rank without items has one
         done.set_result(
             [
                 own,
@@ -303,7 +306,7 @@ class StorageReader(TorchStorageReader):
             None if checkpoint_id is None else place_of(self._url, checkpoint_id, self._step)
         )
 
-    # torch would try again by rank where it finds "kwargs".
+    # If this had a parameter named "kwargs", torch would retry a failed read with `rank=`.
     def read_metadata(self, *args: Any, **others: Any) -> Metadata:
         """Return the metadata of the requested step, or of the newest checkpoint with an intact
         index.

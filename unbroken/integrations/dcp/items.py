@@ -1,4 +1,7 @@
-"""Convert a DCP save plan to pieces: tensors become shards, other values typed trees."""
+"""Convert a save plan of `torch.distributed.checkpoint` (DCP) to pieces, for our DCP writers.
+
+A tensor becomes a shard. Any other value, which DCP would pickle, becomes a tree of typed pieces.
+"""
 
 from __future__ import annotations
 

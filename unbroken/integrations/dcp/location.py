@@ -18,9 +18,7 @@ MAX_STEP = 10**12 - 1
 
 
 class CheckpointLocation(NamedTuple):
-    """A folder, or the URL of a place in an object store, that holds all steps, and one of them;
-    None if none was named.
-    """
+    """The folder or URL that holds all steps, and one step in it, or None if none was named."""
 
     folder: str
     step: int | None
@@ -35,9 +33,10 @@ def checked_step(step: int | None) -> int | None:
 
 
 def place_of(url: Url | None, checkpoint_id: Url | None, step: int | None) -> CheckpointLocation:
-    """What a writer or reader made with `url` and `step` means by `checkpoint_id`.
+    """Combine the `url` and `step` of a writer or reader with DCP's `checkpoint_id`. For example,
+    "ckpt/step-100" means step 100 in the folder "ckpt".
 
-    ValueError if they contradict each other.
+    Raises ValueError if they contradict each other.
     """
     folder = None if url is None else named(url)
     if checkpoint_id is None:

@@ -1,4 +1,8 @@
-"""Convert DCP's checkpoint metadata to and from JSON, so that it needs no pickle."""
+"""Convert DCP's checkpoint metadata to and from JSON, so that it needs no pickle.
+
+DCP (`torch.distributed.checkpoint`) pickles the name, shape and dtype of each entry into
+`.metadata`. Our writers store them as the checkpoint's *index* instead.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Let the ranks of a DCP save read each other's shards, to hash the leaves that span ranks.
+"""Let the ranks of a DCP save read each other's shards, to compute the state root.
+
+Tensors are hashed in blocks (*leaves*), and one leaf may span the shards of several ranks.
 
 A storage writer cannot use collectives: it does not know the save's process group, and under
 `async_save` it runs beside training. So each rank posts the name of its manifest in torch's

@@ -1,4 +1,4 @@
-"""Agree across ranks on the checkpoint to load.
+"""Agree across ranks on the checkpoint that `StorageReader` loads.
 
 A rank sees only the damage in its own data. Each proposes the newest checkpoint that is intact for
 it, and all take the oldest proposal before any tensor changes. A requested step needs no agreement
@@ -29,8 +29,8 @@ Key = tuple[int, int]
 
 
 class Choice(NamedTuple):
-    """(step, generation) of the checkpoint that a rank can take, None if there is none, and those
-    it skipped for it.
+    """A rank's proposal: the (step, generation) of a checkpoint that it can load, or None, and the
+    newer checkpoints that it has skipped.
     """
 
     key: Key | None
@@ -38,7 +38,7 @@ class Choice(NamedTuple):
 
 
 class Chooser:
-    """One rank's view of the checkpoints in a folder."""
+    """Finds the newest checkpoint in a folder that is intact for one rank."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""A DCP job's connection to its node agents.
+"""The connection to the node agents behind `dcp.memory.save` and `dcp.memory.load`.
 
 It attaches, plans and opens generations through `Nodes`, as `Session.recover` does.
 
@@ -101,6 +101,8 @@ class DcpSession:
         self._directory = directory
         self._clock = SystemClock()
         self._plain = shared(self._directory, lineage)
+        """The folder's state for this process's `StorageWriter`, which takes turns with the agent.
+        """
         peer_mb_per_s = gather(RUN, {}, read_file(find_file()))["peer_mb_per_s"].value
         self._rules = Rules(allow_nonfinite=True, peer_bytes_per_s=peer_bytes_per_s(peer_mb_per_s))
         self._generation = -1
@@ -239,7 +241,7 @@ class DcpSession:
         """Reconnect, take the folder from this process's `StorageWriter`, and ask for the newest
         step.
         """
-        # A new link would not hear the outcome.
+        # Wait for the last snapshot's write first. A new link would not hear whether it succeeded.
         if any(self._exchange.share(self._unconfirmed is not None, bool)):
             together(self._exchange, self._settle)
         self._close_generation()
@@ -316,6 +318,7 @@ class DcpSession:
 
         Returns True if that replaces a milestone.
         """
+        # `base` is the step that this process last loaded or saved, through either writer.
         own = self._plain.current
         base = self._exchange.share(
             self._step if own is None or step == self._step else own.step, int | None
@@ -323,7 +326,8 @@ class DcpSession:
         if base is not None and step < base:
             raise out_of_order(step, base)
         replaces_milestone = False
-        # The agent reports outcomes by step, so it must finish and forget the first save.
+        # The same step is saved a second time. The agent reports outcomes by step, so it must
+        # finish and forget the first save.
         if step == base:
             on_rank_0(self._exchange, self._release)
             first = self._commit_of(step) if self._exchange.rank == 0 else None

@@ -1,4 +1,6 @@
-"""Read a memory snapshot by the flat names of torch.distributed.checkpoint."""
+"""Read a memory snapshot by the flat names of `torch.distributed.checkpoint`, such as
+"model.0.weight". `DcpSession` opens one when a load's newest step is still in memory.
+"""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ UNTESTED = (0, 21)
 
 require("deepspeed", UNTESTED, extra="deepspeed")
 
-# Not before its version is known to fit.
+# Import DeepSpeed only after its version has been checked.
 from deepspeed.runtime.checkpoint_engine.checkpoint_engine import CheckpointEngine  # noqa: E402
 from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler  # noqa: E402
 from deepspeed.runtime.zero.config import ZeroStageEnum  # noqa: E402
@@ -222,13 +222,13 @@ def _read(engine: Any, reader: StorageReader) -> tuple[_Share, dict[str, Any]]:
         older = reader.older() if is_none_usable else None
         if older is None:
             raise
-        return _read(engine, older)  # which another number of ranks may have saved, in other files
+        return _read(engine, older)  # an older step may have another world size, so other files
     share.take(states)
     return share, states
 
 
 class _Files(CheckpointEngine):  # type: ignore[misc]
-    """The files of one checkpoint as DeepSpeed names them, in memory: their state dicts by name."""
+    """A DeepSpeed checkpoint engine that keeps each file's state dict in memory, by file name."""
 
     def __init__(self, states: dict[str, Any]) -> None:
         super().__init__()
@@ -313,7 +313,7 @@ class _Share:
             )
 
     def take(self, states: dict[str, Any]) -> None:
-        """Put the files that DeepSpeed will ask for into `states`."""
+        """Add this rank's resharded files to the loaded `states`, if the world size has changed."""
         if self._num_before != self._num_ranks:
             files = {
                 holder: (states[model], states[optimizer])
@@ -323,7 +323,7 @@ class _Share:
 
 
 class _Asked(_Files):
-    """Records the names of the requested files."""
+    """A checkpoint engine that loads nothing, and records which files DeepSpeed asks for."""
 
     def load(self, path: str, map_location: Any = None) -> Any:
         self.states[os.path.basename(path)] = None
@@ -359,7 +359,7 @@ def _client(rank: int) -> str:
 
 
 def _of(rank: int, name: str) -> str:
-    """The file of another data-parallel rank."""
+    """Return the name that this checkpoint file has on the data-parallel rank `rank`."""
     return _RANK.sub(str(rank), name)
 
 

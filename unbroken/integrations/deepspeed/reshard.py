@@ -1,4 +1,7 @@
-"""Reshard ZeRO optimizer state for another world size.
+"""Reshard ZeRO optimizer state, when `load_checkpoint` runs with another world size.
+
+For example, 10 elements were saved by 2 ranks, 5 each, and are loaded by 4 ranks, 3 each. The new
+rank 1 needs elements 3 to 5, so it reads the files of the old ranks 0 and 1: its *holders*.
 
 ZeRO splits each stretch of elements (a parameter group at stages 1 and 2, a parameter at stage 3)
 evenly across ranks, with zero padding. A rank's partitions of a group are concatenated into one
@@ -27,7 +30,7 @@ Group = Sequence[Stretch]
 
 
 def holders(group: Group, rank: int) -> set[int]:
-    """The ranks that held what `rank` holds now."""
+    """Return the old ranks whose partitions overlap those of the new `rank`."""
     found: set[int] = set()
     for stretch in group:
         start, end = rank * stretch.after, min((rank + 1) * stretch.after, stretch.size)
@@ -37,7 +40,7 @@ def holders(group: Group, rank: int) -> set[int]:
 
 
 def cut(parts: Mapping[int, torch.Tensor], group: Group, rank: int) -> torch.Tensor:
-    """What `rank` holds now of a group, from the flat tensors of its `holders`."""
+    """Return the new `rank`'s flat tensor of a group. `parts` has those of its holders, by rank."""
     made = next(iter(parts.values())).new_zeros(sum(stretch.after for stretch in group))
     at_before = at_after = 0
     for stretch in group:
@@ -113,7 +116,7 @@ class Recut:
     def __call__(
         self, files: Mapping[int, tuple[Any, Any]]
     ) -> tuple[dict[str, Any], dict[str, Any]]:
-        """This rank's model and optimizer file, from those of its holders."""
+        """Return the contents of this rank's model and optimizer files, given its holders'."""
         model, optimizer = next(iter(files.values()))
         model = {**model, "dp_world_size": self._after}
         if self._frozen and model["frozen_param_fragments"]:
@@ -184,9 +187,7 @@ class Recut:
     def _cut(
         self, number: int, parts: Mapping[int, Sequence[torch.Tensor]]
     ) -> Sequence[torch.Tensor]:
-        """The flat tensors of a parameter group that this rank holds now, from those of its
-        holders.
-        """
+        """Return this rank's flat tensors of parameter group `number`, given its holders'."""
         group, lengths = self._groups[number], self._lengths[number]
         if not lengths:
             return []

@@ -81,9 +81,10 @@ parameters and nothing else.
 def skipping_weight_sync(
     trainer: Any, directory: str, require_restore: Callable[[], None]
 ) -> Iterator[None]:
-    """Put this around `Trainer.train`, on all ranks.
+    """Skip ZeRO 3's weight transfers if a restore will follow. Put this around `Trainer.train`, on
+    all ranks.
 
-    After a call of `require_restore`, the run must not start afresh.
+    If they are skipped, `require_restore` is called, and the run must then not start afresh.
     """
     has_peers = dist.is_initialized() and dist.get_world_size() > 1
     if not (has_peers and _uses_zero3(trainer) and allows_shortcuts()):
@@ -140,7 +141,7 @@ def will_restore(directory: str) -> bool:
 
     A memory snapshot alone may still be lost.
     """
-    # A new launch compares the initial weights with the run's.
+    # A new launch needs its initial weights, because it compares them with the run's.
     opened = {folder for _, folder in opened_so_far() or ()}
     if not opened:
         return False
@@ -200,7 +201,7 @@ def is_from(method: Any, packages: tuple[str, ...]) -> bool:
 
 @contextlib.contextmanager
 def _without_deepspeed_sync() -> Iterator[None]:
-    """A method that this version lacks is left alone."""
+    """Turn off `_DEEPSPEED_COLLECTIVES`. A method that this version lacks is left alone."""
     with contextlib.ExitStack() as patches:
         for module, class_name, name, collective in _DEEPSPEED_COLLECTIVES:
             # DeepSpeed imports some modules late. What a rank skips must not depend on what its

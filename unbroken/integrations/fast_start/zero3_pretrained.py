@@ -28,7 +28,7 @@ from unbroken.worker.start_reason import attempt
 
 @contextlib.contextmanager
 def skipping_empty_transfers(modeling_utils: ModuleType) -> Iterator[None]:
-    """Put this around `from_pretrained`, on all ranks.
+    """Skip the transfers of uninitialised weights. Put this around `from_pretrained`, on all ranks.
 
     It does nothing for versions that lack one of the functions.
     """
@@ -54,7 +54,7 @@ class _EmptyWeights:
             "deepspeed.runtime.zero.partition_parameters"
         ).Init
         self._empty: dict[int, Any] = {}
-        """By id. It holds each weight, so that no other gets that id."""
+        """The unwritten weights by id. The reference keeps another object from getting that id."""
 
     def find_in_new_layers(self) -> None:
         """Note the weights that known constructors have left as `torch.empty` made them, and
@@ -94,7 +94,7 @@ class _EmptyWeights:
             return result
 
         def _partition(zero: Any, param_list: list[Any], *args: Any, **given: Any) -> Any:
-            for parameter in param_list:  # it has been whole, so it may have been written
+            for parameter in param_list:  # it was gathered, so it may have been written
                 self._empty.pop(id(parameter), None)
             return partition(zero, param_list, *args, **given)
 
@@ -125,7 +125,7 @@ class _EmptyWeights:
             for parameter in param_list:
                 if id(parameter) in self._empty:
                     allocate(zero, [parameter], **given)
-            return gather(zero, param_list, **given)  # it passes over those that are whole now
+            return gather(zero, param_list, **given)  # skips the weights allocated above
 
         def load_files(*args: Any, **given: Any) -> Any:
             if self._is_restart():

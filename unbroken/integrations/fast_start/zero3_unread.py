@@ -23,7 +23,7 @@ from unbroken.patching.patch import Patch
 from unbroken.state import zero3
 
 _unread: dict[int, nn.Parameter] = {}
-"""By id, in the same order on all ranks."""
+"""The weights that have not been read yet, by id. Their order is the same on all ranks."""
 
 _sources: dict[int, torch.Tensor] = {}
 _triggers = contextlib.ExitStack()
@@ -31,7 +31,8 @@ _triggers = contextlib.ExitStack()
 
 @contextlib.contextmanager
 def leaving_unread(weights: Container[int]) -> Iterator[None]:
-    """Put this around transformers' loading of a state dict, on all ranks.
+    """Put off reading these weights. Put this around transformers' loading of a state dict, on all
+    ranks.
 
     `weights` has ids of the `weight` of plain layers.
     """

@@ -36,7 +36,7 @@ UNTESTED = TrainerLoop.untested
 
 require("transformers", UNTESTED, extra="hf")
 
-# Not before its version is known to fit.
+# Import transformers only after its version has been checked.
 from transformers import Trainer, TrainerCallback  # noqa: E402
 
 __all__ = ["UnbrokenCallback"]
@@ -94,8 +94,8 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         if missing_names([trainer]):  # `on_train_begin` reports it
             return resume_from_checkpoint
         run = ExistingRun(self._directory, self._options, trainer.args.device)
-        # A subclass's `train` comes here twice, and has lost its checkpoint the second time if the
-        # run takes precedence.
+        # With a subclass, both its `train` and `Trainer.train` call this method. If the run takes
+        # precedence, the second call has no checkpoint, and must not fall back on `start_from`.
         named = resume_from_checkpoint or (None if self._must_resume else run.start_from)
         show_output(resume_from_checkpoint)
         run.go_back_to(lambda: of_trainer(named, trainer.args.output_dir))
@@ -118,7 +118,7 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         _wrap_train(type(_trainer_of(self)))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        if self._loop is not None:  # the last one was left by an error
+        if self._loop is not None:  # an error has ended the previous `train()` call
             self._loop.abandon()
         trainer = _trainer_of(self)
         batch = self._batch or TrainerBatch(trainer)

@@ -1,6 +1,8 @@
-"""Keep a Hugging Face Trainer's steps on another number of ranks.
+"""Keep a Hugging Face Trainer's global batch when a run continues on another number of ranks.
 
-`data/kept_batch.py` explains how.
+Suppose that a run was *planned* for 4 ranks with accumulation 2, and restarts on 3. Each step's 8
+micro-batches are then *dealt* to those ranks, which compute 3 each. The ninth is a *filler* of
+weight 0. `data/kept_batch.py` has the part that all trainers share.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ class TrainerBatch:
     schedule from them.
 
     Attributes:
-        kept: The decision, or None if this Trainer's batch cannot be kept.
+        kept: How the present ranks compute the planned steps, or None if they cannot.
         dealt: The training loader's sampler, if the batches are dealt.
     """
 
@@ -150,13 +152,14 @@ class TrainerBatch:
             totals[group] += num_items
         if args.world_size > 1:
             torch.distributed.all_reduce(totals)
-        # tensor-parallel ranks have counted the same batches.
+        # Tensor-parallel ranks have counted the same batches, so divide by their number.
         if not args.average_tokens_across_devices:
             totals = totals / (args.world_size // dealt.kept.ranks)
         num_fillers = len(self._num_items) - len(groups)
         return [totals[group] for group in groups] + [totals.max()] * num_fillers
 
     def _given(self) -> StepSplit:
+        """Return the batch size, accumulation and data-parallel ranks that the script has."""
         trainer = self._trainer
         batch = trainer._train_batch_size
         accumulation = trainer.args.gradient_accumulation_steps
@@ -173,7 +176,7 @@ class TrainerBatch:
         self.dealt = None
         given = self._given()
         plan = KeptBatch.choose(self._stored, given).plan
-        # It decides the order of `group_by_length`.
+        # The accumulation decides the sample order under `group_by_length`, so use the planned one.
         with Patch(
             declared.TRAINER_LOOP,
             self._trainer.args,
@@ -197,7 +200,7 @@ class TrainerBatch:
 
     def _can_deal(self, loader: Any, ranks: int) -> bool:
         """Return True if Accelerate deals the batches of one sampler to the ranks."""
-        # Not before the versions are checked.
+        # Import Accelerate only after its version has been checked.
         from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
 
         trainer = self._trainer
@@ -210,7 +213,7 @@ class TrainerBatch:
             or loader.use_stateful_dataloader
         ):
             return False
-        # Another loader will wrap this one.
+        # Under sequence parallelism, another loader will wrap this one.
         splits_sequences = hasattr(trainer, "get_sp_size") and trainer.get_sp_size() > 1
         if splits_sequences or not trainer.accelerator.even_batches:
             return False
@@ -250,7 +253,10 @@ class TrainerBatch:
 
 
 def _can_accumulate_shards(accelerator: Any) -> bool:
-    """With CPU offloading, FSDP1 replaces a reduced gradient instead of adding to it."""
+    """Return True if FSDP can add up gradients that are reduced after each micro-batch.
+
+    With CPU offloading, FSDP1 replaces a reduced gradient instead of adding to it.
+    """
     plugin = getattr(accelerator.state, "fsdp_plugin", None)
     return plugin is not None and not getattr(plugin.cpu_offload, "offload_params", False)
 

@@ -48,7 +48,11 @@ class _StandIn:
 
 
 class LegacyLoop(TrainerLoop):
-    """A `TrainerLoop` that keeps its own position in the epoch."""
+    """The adapter for a Trainer before transformers 5.3.
+
+    Unlike `TrainerLoop`, it counts the epoch's groups and batches itself, because an update need
+    not end a group.
+    """
 
     _wrapped = WRAPPED[1:]
 
@@ -214,7 +218,7 @@ class LegacyLoop(TrainerLoop):
         return group, self._num_items
 
     def _is_exhausted(self) -> bool:
-        """Up to 4.51, the Trainer asks for one more group after the last batch."""
+        """Return True after the epoch's last batch. Up to 4.51, one more group is requested."""
         try:
             return self._num_trained >= len(self._train_loader)
         except TypeError:

@@ -1,4 +1,9 @@
-"""Connect one `train()` call of a Hugging Face Trainer to a run."""
+"""Connect one `train()` call of a Hugging Face Trainer to a run.
+
+`UnbrokenCallback` creates a `TrainerLoop` in `on_train_begin`, and passes its events on. The loop
+replaces some of the Trainer's methods. `_run_epoch` resumes at the saved epoch and batch,
+`_get_batch_samples` is the boundary between two steps, and `_training_step` records each loss.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +83,7 @@ class TrainerLoop(Adapter):
         self._is_mid_epoch = False
         """Whether this process starts inside an epoch."""
         self._done = 0
+        """The batches of the current epoch that were fetched before this process entered it."""
         self._batches: Iterator[Any] | None = None
         """The rest of an epoch that is entered in its middle."""
         self._omitted = 0
@@ -88,7 +94,7 @@ class TrainerLoop(Adapter):
         self._updates_per_epoch = 0
         self._has_just_stepped = False
         self._repeated: StepEnd | None = None
-        """What a restart has repeated of its first step, until the next one."""
+        """The evaluation and save that a restart has repeated. It is None after the next step."""
 
     def describe(self) -> TrainingSetup:
         trainer = self.trainer
@@ -184,7 +190,7 @@ class TrainerLoop(Adapter):
                 self.resume_order.remember()
         self._restored_control = dict(vars(self.trainer.control))
         self._take_over_methods()
-        self.exit_stack.callback(self._skipping.close)  # it lies on top of what `wrap` has replaced
+        self.exit_stack.callback(self._skipping.close)  # must be undone before `wrap`'s patches
         self.exit_stack.enter_context(
             watch_stop_flag(
                 self.declaration, type(self.trainer.control), "should_training_stop", self._paused
@@ -197,7 +203,8 @@ class TrainerLoop(Adapter):
             self.pause(by)
 
     def _take_over_methods(self) -> None:
-        # `_run_epoch` calls these hooks instead, because only it knows the epoch.
+        # Turn off the Trainer's call of `on_epoch_begin`. Our `_run_epoch` makes it instead,
+        # because the Trainer does not know the restored epoch.
         self.wrap(
             self.trainer.callback_handler, on_epoch_begin=lambda args, state, control, **_: control
         )
@@ -223,7 +230,7 @@ class TrainerLoop(Adapter):
         if self.own_loop.resumes_early:  # even after the last step
             self._train_epoch(self._progress.epoch, given)
         while not self._is_over():
-            if self.loop_phase.has_started:  # those of the first epoch have just run
+            if self.loop_phase.has_started:  # the first epoch's hooks have run above
                 self._call_epoch_hooks(self._progress.epoch)
             self._train_epoch(self._progress.epoch, given)
         self._save_if_leaving(is_finished=True)
@@ -232,6 +239,7 @@ class TrainerLoop(Adapter):
             self.wrap(self.trainer, _load_best_model=do_nothing)
 
     def _save_if_leaving(self, *, is_finished: bool) -> None:
+        """Under `unbroken leave`, write a checkpoint in the Trainer's format, and exit."""
         if is_leaving(self):
             has_other_split = bool(self._own.step_offset or self._omitted or self._batch.dealt)
             save = partial(save_own_checkpoint, self.trainer, has_other_split=has_other_split)
@@ -396,9 +404,9 @@ class TrainerLoop(Adapter):
         } | self._stand_in_arguments(done)
 
     def _stand_in_arguments(self, num_batches: int) -> dict[str, Any]:
-        """The Trainer skips batches in a copy of the loader, with workers of its own.
+        """Return arguments that make the Trainer skip batches in a dummy loader.
 
-        It gets a stand-in to copy instead.
+        It would otherwise skip them in a copy of the real loader, with workers of its own.
         """
         stand_in = DataLoader[int](range(num_batches), generator=torch.Generator())  # type: ignore[arg-type]
         self.trainer.args.ignore_data_skip = False
@@ -407,7 +415,7 @@ class TrainerLoop(Adapter):
     # -- the evaluation and the save after a step --------------------------------------------------
 
     def _log_evaluate_and_save(self, *args: Any, **named: Any) -> Any:
-        """The Trainer calls this after each step, and once more at the end of an epoch."""
+        """Wrap `_maybe_log_save_evaluate`, which runs after each step and at each epoch's end."""
         if self._repeated is not None:
             args, named = self._repeated.fill_in(args, named)
         elif self._has_just_stepped:
@@ -417,6 +425,7 @@ class TrainerLoop(Adapter):
 
     @guarded
     def _keep_step(self, args: tuple[Any, ...], named: dict[str, Any]) -> None:
+        """Ask for an early snapshot if an evaluation or a save follows, with what repeats them."""
         is_last = self._ends_epoch()
         if not is_long(self.trainer, ends_epoch=is_last):
             return
@@ -428,6 +437,7 @@ class TrainerLoop(Adapter):
         self.before_evaluation(**step_end._asdict())
 
     def _repeat_step_end(self, epoch: int, given: dict[str, Any]) -> None:
+        """If the run resumes from an early snapshot, repeat that step's evaluation and save."""
         pending = self.resume_step()
         if pending is None:
             return
@@ -526,7 +536,7 @@ class TrainerLoop(Adapter):
 
     def _get_eval_dataloader(self, *args: Any, **given: Any) -> Any:
         loader = self.original["get_eval_dataloader"](*args, **given)
-        # Those with persistent workers.
+        # The Trainer caches the loaders that have persistent workers, whose state must be resumed.
         for name, kept in getattr(self.trainer, "_eval_dataloaders", {}).items():
             self.resume_order.evaluation.track(f"eval {name}", kept)
         return loader

@@ -1,5 +1,8 @@
 """The state of a Hugging Face Trainer other than its model, optimizer, scheduler and random number
 generators.
+
+`TrainerLoop` puts two objects into each snapshot. `Progress` is equal on all ranks, such as
+`global_step`. `RankPart` may differ between them, such as the sum of losses since the last log.
 """
 
 from __future__ import annotations
@@ -32,9 +35,9 @@ COUNTED = (
     "best_metric",
     "best_global_step",
 )
-"""Of a TrainerState: what training moves, the same on every rank.
+"""The fields of `TrainerState` that training changes, and that are equal on all ranks.
 
-What the script's arguments say is not taken from a checkpoint.
+Fields that come from the script's arguments are not restored.
 """
 
 _OF_RANK = (
@@ -45,9 +48,8 @@ _OF_RANK = (
     "_initial_global_step",
     "_total_batched_samples",
 )
-"""Of a Trainer: sums of this rank since the last log, and what a log is counted from.
-
-Some versions lack some.
+"""The Trainer's attributes for this rank's sums since the last log, and for the counts from which a
+log starts. Some versions lack some.
 """
 
 _OF_TRL = (
@@ -57,13 +59,12 @@ _OF_TRL = (
     "_buffered_inputs",
     "_current_train_step_time",
 )
-"""Of TRL's trainers: sums since the last log, counts, and completions that are trained on for
-several steps (GRPO, RLOO).
+"""The attributes of TRL's trainers for sums since the last log, counts, and completions that are
+trained on for several steps (GRPO, RLOO).
 """
 
 _OF_ENTROPY = ("entropy_coef", "_last_world_entropy")
-"""Training moves them with `use_adaptive_entropy`; without it the first is an argument of the
-script.
+"""Saved only under `use_adaptive_entropy`. Otherwise `entropy_coef` is an argument of the script.
 """
 
 _JSON_LEAVES = {type(None), bool, int, float, str}
@@ -101,7 +102,8 @@ class Progress:
         self.updates = 0
         self.stopped = False
         self._loaded_callbacks: dict[int, str] = {}
-        """By its step, the JSON that was loaded. See `finish_restore`."""
+        """The callbacks' state as it was loaded, by step. `finish_restore` explains why it is kept.
+        """
 
     def state_dict(self) -> dict[str, Any]:
         state = self._trainer.state
@@ -128,7 +130,8 @@ class Progress:
                 restore_value(f"the callback {label}", assign)
 
     def finish_restore(self) -> None:
-        """Describe the live callbacks again. Call once `RankPart` is restored.
+        """Make `state_dict` read the live callbacks instead of repeating the loaded JSON. Call once
+        `RankPart` is restored.
 
         Until then, an attribute that was a tensor may still be the set-up's None, and the check of
         the restore would find a JSON value that the snapshot lacks.
@@ -161,7 +164,7 @@ class Progress:
 
 
 class LogText:
-    """Encodes a growing log as JSON.
+    """Encodes the Trainer's growing `log_history` as JSON, and caches the old entries' text.
 
     Every step record holds it, and comparing the old entries costs far less than encoding them.
     """
@@ -185,8 +188,8 @@ class LogText:
 
 
 class RankPart:
-    """This rank's own part: its sums of losses, its log, and the callbacks' state that is no
-    JSON.
+    """The state that each rank saves for itself: its sums of losses, its log, and the callbacks'
+    state that JSON cannot hold.
     """
 
     def __init__(self, trainer: Any) -> None:

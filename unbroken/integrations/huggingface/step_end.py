@@ -1,5 +1,7 @@
-"""The call in which a Hugging Face Trainer logs, evaluates and saves after a step, and what a
-restart needs to repeat it.
+"""Record and repeat the call in which a Hugging Face Trainer logs, evaluates and saves.
+
+`TrainerLoop` takes an early snapshot before that call, with a `StepEnd` that describes it. If the
+job fails during the evaluation, the restart makes the call again without computing the step.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ def is_long(trainer: Any, *, ends_epoch: bool) -> bool:
 
 
 class StepEnd(NamedTuple):
-    """One call, as a snapshot stores it.
+    """One call of `_maybe_log_save_evaluate`, as a snapshot stores it.
 
     Attributes:
         requests: What the callbacks had asked for.
@@ -77,7 +79,7 @@ class StepEnd(NamedTuple):
         if state.max_steps != self.max_steps and state.global_step >= min(
             state.max_steps, self.max_steps
         ):
-            # The script has moved the end since.
+            # This launch has another `max_steps`, so the saved request to stop may be wrong.
             trainer.control.should_training_stop = state.global_step >= state.max_steps
 
         known = {**given, **self.values, "tr_loss": trainer._tr_loss, "trial": None, "epoch": epoch}
@@ -98,5 +100,5 @@ class StepEnd(NamedTuple):
 
 
 def _stored(value: Any) -> Any:
-    """FSDP2's gradient norm is a DTensor."""
+    """Copy a tensor for the snapshot. Of a DTensor, like FSDP2's norm, copy the local part."""
     return sharded.local(value.detach()).clone() if torch.is_tensor(value) else value

@@ -113,6 +113,8 @@ def flatten(state: Any, *, is_leader: bool, compares: bool) -> tuple[list[Item],
 
 
 class _Walk:
+    """Collects the results of `flatten` in one pass over a pytree."""
+
     def __init__(self, is_leader: bool, compares: bool) -> None:
         self.items: list[Item] = []
         self.checksums: dict[str, bytes] = {}

@@ -117,7 +117,7 @@ def _with_settings(given: dict[str, Any]) -> dict[str, Any]:
         if name in found and found[name].is_foreign
     }
     loss = found["lose_at_most"]
-    # Only torch runs tune it.
+    # Only torch runs tune the interval automatically, so JAX uses the fixed default.
     interval = loss.setting.default if isinstance(loss.value, AutoInterval) else loss.given
     return (
         stored
@@ -329,6 +329,7 @@ class FollowedRun:
                 if processes.count > 1
                 else 0.0
             )
+            # Agree again after about `period_s`, but at most double the number of steps between.
             ahead = max(1, min(2 * num_steps, int(period_s / step_s)))
             is_due = self._interval.steps is None and self._interval.due(
                 self.completed, now_s - self._saved_s, ahead * step_s

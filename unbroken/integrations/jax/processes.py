@@ -91,7 +91,7 @@ class Processes:
                 message,
                 *(self._get(f"{self._round}/{index}") for index in range(1, self.count)),
             ]
-            # Every process has read the previous round.
+            # All processes have reported, so all have read the previous round, which can go.
             self._client.key_value_delete(f"{self._prefix}/{self._round - 1}")
             values = [
                 msgpack.decode(one.data, type=report_type)

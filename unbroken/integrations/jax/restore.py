@@ -1,4 +1,6 @@
-"""Restore a pytree from a checkpoint.
+"""Restore a JAX pytree from a checkpoint, for `Store.load` and `follow`.
+
+The *template* is the caller's pytree, whose structure and shardings the result gets.
 
 A process reads only the regions that its devices hold, whichever mesh saved them.
 """
@@ -92,7 +94,7 @@ def _match(
             mismatched[pointer] = f"{spell(pointer)}: {reason}"
         else:
             matched[pointer] = leaf
-            # "0" follows "/".
+            # These are the names that begin with `pointer/`, because "0" follows "/" in ASCII.
             below = names[
                 bisect.bisect_left(names, f"{pointer}/") : bisect.bisect_left(names, f"{pointer}0")
             ]

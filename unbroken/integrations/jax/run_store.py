@@ -63,7 +63,7 @@ In a bucket, only before each commit.
 
 
 class _JournalledPytrees(Pytrees):
-    """Writes the loop's records before each checkpoint.
+    """A `Pytrees` that writes the loop's journal records before each checkpoint.
 
     The loop appends to `waiting`; the background thread does the rest.
     """

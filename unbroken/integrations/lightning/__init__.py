@@ -4,7 +4,7 @@
     trainer.fit(model, loader)
 
 Lightning has no hooks for creating the loader or fetching a batch, so the callback also wraps
-methods of the loops during `fit()`.
+methods of the loops during `fit()`. `FittedLoop` does that, and `state.py` has what it saves.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ _USED = {
 """Private attributes of a Trainer's parts that the callback uses without wrapping them."""
 
 _TRIES = {"LearningRateFinder", "BatchSizeFinder"}
-"""Callbacks that train on the side."""
+"""Callbacks that train trial steps to search for a setting. A restart would search again."""
 
 
 class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
@@ -312,7 +312,7 @@ class FittedLoop(Adapter):
             resplit=self._resplit,
             discovery=lambda: Roots(datasets=self._datasets.savable),
         )
-        # Otherwise the data may depend on the epoch.
+        # A sample of the data set identifies the job, unless the data may depend on the epoch.
         if not trainer.reload_dataloaders_every_n_epochs:
             setup.dataset = getattr(loader, "dataset", None)
         if trainer.ckpt_path:
@@ -377,6 +377,7 @@ class FittedLoop(Adapter):
             self._keep_step(validates=validates)
 
     def _keep_step(self, **pending: bool) -> None:
+        """Ask for an early snapshot, so that a failure in a validation or save loses no step."""
         if self.loop_phase is not LoopPhase.STEP_ENDED or builtin.uses_leftover_gradients(
             self.trainer
         ):
@@ -386,7 +387,9 @@ class FittedLoop(Adapter):
         self.before_evaluation(**pending)
 
     def _count_updates(self) -> int:
-        """DeepSpeed carries the gradients of an epoch's last batches over to the next, although
+        """Return the number of updates so far. Under DeepSpeed, use the engine's count.
+
+        DeepSpeed carries the gradients of an epoch's last batches over to the next, although
         Lightning counts a step.
         """
         return int(self.trainer.global_step if self._engine is None else self._engine.global_steps)
@@ -399,7 +402,8 @@ class FittedLoop(Adapter):
     def dumped(self, *, milestone: bool) -> None:
         """Take a snapshot of the step whose checkpoint Lightning has just put together.
 
-        After a quiet step that takes a meeting. Only `save_checkpoint` is sure to run on all ranks.
+        After a quiet step, a snapshot needs a collective. It is then taken only inside
+        `save_checkpoint`, because other callers of the hook may run on one rank alone.
         """
         if self.is_open and (self._is_saving or not self.own_loop.was_quiet):
             self.save(milestone=milestone)
@@ -471,7 +475,7 @@ class FittedLoop(Adapter):
         self._own.finish_restore(saved["own"])
         if self._was_paused:
             builtin.restart_timers(self.trainer)
-        # Again, because the loaders that have taken the counts may be replaced below.
+        # Restore the counts again, because the loaders that have taken them may be replaced below.
         self._restored_counts = list(saved.get("validation_counts", ()))
         # The validation loaders get their earlier age, so that they are reloaded and seeded at the
         # same steps.
@@ -505,7 +509,7 @@ class FittedLoop(Adapter):
             self.resume_order.position_loader(progress.epoch, progress.adopted, is_mid_epoch=False)
 
     def _draw_order(self, loader: Any) -> None:
-        # Lightning does this only after the workers have started.
+        # Lightning sets the sampler's epoch only after the workers have started.
         _set_sampler_epoch(loader, self._progress.epoch)
         self._begin_order()
 
@@ -558,8 +562,8 @@ class FittedLoop(Adapter):
             self._is_saving = False
 
     def _create_validation_loaders(self) -> None:
-        """Each validation begins here."""
-        if self.is_open and self.own_loop.was_quiet:  # `_advance` has not looked for it
+        """Wrap the validation loop's `setup_data`, which runs at the start of each validation."""
+        if self.is_open and self.own_loop.was_quiet:  # `_advance` skips quiet steps
             self.own_loop.before_evaluation()
         self.original["setup_data"]()
         combined = self._validation._combined_loader
@@ -714,6 +718,7 @@ class FittedLoop(Adapter):
         self.original["on_advance_end"]()
 
     def _save_if_leaving(self, *, is_finished: bool) -> None:
+        """Under `unbroken leave`, write a checkpoint in Lightning's format, and exit."""
         if not is_leaving(self):
             return
         if self._is_resuming:  # undo the replay's draws, and `step_back`
@@ -724,7 +729,8 @@ class FittedLoop(Adapter):
 
     def _training_ends(self) -> None:
         self._save_if_leaving(is_finished=True)
-        # They change the weights, and a restart runs them again.
+        # Save before callbacks such as weight averaging change the weights. A restart runs them
+        # again.
         if builtin.finalizers(self.trainer):
             self.boundary(last=True)
         if self.is_resumed:
@@ -812,7 +818,7 @@ def _max_steps(trainer: Any, loader: Any) -> int | None:
     `estimated_stepping_batches` would set up the data a second time.
     """
     limits = []
-    # Otherwise it counts the calls of each optimizer.
+    # Under manual optimization, `max_steps` counts the calls of each optimizer instead.
     if trainer.max_steps > 0 and trainer.lightning_module.automatic_optimization:
         limits.append(trainer.max_steps)
     if (trainer.max_epochs or 0) > 0 and not trainer.reload_dataloaders_every_n_epochs:

@@ -1,5 +1,7 @@
-"""State that Lightning's BaseFinetuning, StochasticWeightAveraging and ModelPruning leave out of
-their `state_dict`.
+"""Resume Lightning's built-in BaseFinetuning, StochasticWeightAveraging and ModelPruning exactly.
+
+These callbacks change the training in ways that their `state_dict` leaves out. For example,
+ModelPruning keeps a copy of the initial weights. The rest of the package imports this as `builtin`.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def finalize_finished(trainer: Any) -> None:
     Lightning calls no training hooks then.
     """
     for callback in finalizers(trainer):
-        # Else the last epoch had the averaged weights.
+        # With BatchNorm, the averaged weights were already put in for the last epoch.
         if not _is(callback, _SWA) or not callback._model_contains_batch_norm:
             callback.on_train_end(trainer, trainer.lightning_module)
 

@@ -1,4 +1,6 @@
-"""The data sets that a LightningModule builds during training, such as new problems per epoch."""
+"""Track the data sets that a LightningModule builds during training, such as new problems per
+epoch. `FittedLoop` saves them, and creates the loader again from the restored ones.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Keep a Lightning Trainer's steps on another number of ranks.
+"""Keep a Lightning Trainer's global batch when a run continues on another number of ranks.
 
-`data/kept_batch.py` explains how.
+Suppose that a run was *planned* for 4 ranks with accumulation 2, and restarts on 2. Each step's 8
+micro-batches are then *dealt* to those ranks, which compute 4 each. Settings that count batches,
+such as `val_check_interval`, must still mean the same steps. See `data/kept_batch.py`.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ class LightningBatch:
     `patches` is closed.
 
     Attributes:
-        kept: The decision, or None if this Trainer's batch cannot be kept.
+        kept: How the present ranks compute the planned steps, or None if they cannot.
         dealt: The training loader's sampler, if the batches are dealt.
         has_plan: Whether this start continues the plan of an existing run.
     """
@@ -170,7 +172,7 @@ class LightningBatch:
     def _update_learning_rates(
         self, update: Callable[..., None], kept: KeptBatch, *args: Any, **given: Any
     ) -> None:
-        """A scheduler's `frequency` counts batches."""
+        """Step the schedulers with the planned batch count, which their `frequency` refers to."""
         current = self._loop.batch_progress.current
         with Patch(declared.LIGHTNING_BATCH, current, ready=self._planned(kept, current.ready)):
             update(*args, **given)
@@ -178,7 +180,9 @@ class LightningBatch:
     def _validates(
         self, validates: Callable[..., bool], dealt: DealtBatchSampler, interval: int, *args: Any
     ) -> bool:
-        """Ask Lightning about each planned batch that the last one stands for."""
+        """Return True if Lightning would validate after any of the planned batches that the last
+        batch stands for.
+        """
         progress = self._loop.batch_progress
         first = self._planned(dealt.kept, progress.current.ready - 1) + 1
         last = self._planned(dealt.kept, progress.current.ready)
@@ -198,7 +202,7 @@ class LightningBatch:
 
 
 def _count(value: float, length: int) -> int:
-    """Lightning takes an int for a number of batches, and a float for a fraction."""
+    """Convert a setting to a number of batches. To Lightning, a float is a fraction of `length`."""
     return value if isinstance(value, int) else max(int(length * value), 1)
 
 
@@ -223,7 +227,10 @@ def _draw(batches: Any, kept: KeptBatch, ranks: Sequence[int]) -> list[Iterable[
 
 
 def _accumulate_in_deepspeed(trainer: Any, accumulation: int) -> None:
-    """The engine exists by now, unless `configure_optimizers` has asked for the number of steps."""
+    """Set the accumulation in DeepSpeed's engine, or in its config if there is no engine yet.
+
+    The engine exists by now, unless `configure_optimizers` has asked for the number of steps.
+    """
     engine = trainer.model
     if is_engine(engine):
         engine.set_train_batch_size(

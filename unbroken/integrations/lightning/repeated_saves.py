@@ -1,4 +1,4 @@
-"""Let a repeated step write over its own checkpoint.
+"""Let a step that a restart repeats overwrite the Lightning checkpoint that it wrote before.
 
 ModelCheckpoint never replaces a file that it does not know. After a restart it does not know those
 of the lost steps, so it would write `last-v1.ckpt` from then on, and leave an old model in
@@ -18,7 +18,7 @@ from unbroken.worker.job_files.current import job_files
 
 
 def replacing_lost_saves(trainer: Any) -> ExitStack:
-    """Call on all ranks of a resumed Trainer. Closing the result undoes it."""
+    """Patch a resumed Trainer's ModelCheckpoints, on all ranks. Close the result to undo it."""
     patches = ExitStack()
     asked: set[str] = set()
     for callback in trainer.checkpoint_callbacks:
@@ -65,7 +65,10 @@ class _FileExists:
 
 
 def _is_from_lost_step(path: str, step: int) -> bool:
-    """Only the launch record can tell this job's file from another job's."""
+    """Return True if this job wrote the file, and it is incomplete or of `step` or later.
+
+    Only the launch record can tell this job's file from another job's.
+    """
     files = job_files()
     if files is None or not files.outputs.is_own(path) or files.outputs.is_inherited(path):
         return False

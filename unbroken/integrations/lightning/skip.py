@@ -1,5 +1,7 @@
-"""Leave out a step under Lightning, which passes over a batch that is None but still counts it and
-validates after it.
+"""Make Lightning leave out a step, when `Adapter.skips_step` says so.
+
+The step's batches are replaced with None. Lightning does not train on such a batch, but still
+counts it and validates after it.
 """
 
 from __future__ import annotations

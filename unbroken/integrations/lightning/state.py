@@ -1,5 +1,8 @@
 """The state of a Lightning Trainer other than its model, optimizers, schedulers and random number
 generators.
+
+`FittedLoop` puts three objects into each snapshot: `Progress` has the counters, `RankPart` the
+callbacks and metrics, and `OwnModels` the callbacks' models. In names here, a *pass* is an epoch.
 """
 
 from __future__ import annotations
@@ -38,8 +41,8 @@ _SHOWN = (
     "_first_loop_iter",
     "_current_fx",
 )
-"""Of a Trainer's logger connector: the newest metrics, which callbacks and schedules look at, and
-who logged last.
+"""The attributes of the logger connector that hold the newest metrics, which callbacks and
+schedulers read, and the hook that logged last.
 """
 
 _LOGGED = (
@@ -68,8 +71,8 @@ Lightning.
 """
 
 _NOTHING_TO_LOAD = ("Callback.", "WeightAveraging.")
-"""Whose `on_load_checkpoint` is not called: it does nothing, or puts back a model that `OwnModels`
-keeps.
+"""The classes whose `on_load_checkpoint` a restore does not call. It either does nothing, or loads
+a model that `OwnModels` restores.
 """
 
 
@@ -86,12 +89,12 @@ class Progress:
 
     @property
     def epoch(self) -> int:
-        """Passes done."""
+        """The number of finished epochs."""
         return int(self._fit.epoch_progress.current.processed)
 
     @property
     def batches(self) -> int:
-        """Batches done of the pass that was under way when the state was saved."""
+        """The finished batches of the epoch that was in progress when the state was saved."""
         return int(self._saved["loops"]["batch_progress"]["current"]["ready"]) if self.is_mid else 0
 
     @property
@@ -126,7 +129,7 @@ class Progress:
 
     def state_dict(self) -> dict[str, Any]:
         epoch = self._fit.epoch_progress.state_dict()
-        if self.is_cut:  # Lightning counts the pass as done
+        if self.is_cut:  # Lightning counts an epoch that was cut short as finished
             for counted in epoch.values():
                 counted["processed"] = counted["completed"] = counted["started"] - 1
         return {
@@ -203,7 +206,8 @@ class Progress:
         """
         for counted in (self._fit.epoch_progress.total, self._fit.epoch_progress.current):
             counted.ready = counted.started = counted.processed
-        # A GradientAccumulationScheduler insists on it, and sets its own.
+        # A GradientAccumulationScheduler requires the script's initial value, and then sets its
+        # own.
         self._trainer.accumulate_grad_batches = self.accumulation
 
     def allow_epoch(self) -> None:
@@ -233,7 +237,7 @@ class Progress:
             loop.automatic_optimization,
             loop.manual_optimization,
         ):
-            # Not one of Lightning's own restarts, which repeat and leave out things.
+            # Clear Lightning's restart flags, under which it would repeat or leave out some work.
             one.on_iteration_done()
         self._trainer.should_stop = saved["stopped"]
         self._trainer.accumulate_grad_batches = saved["accumulation"]
@@ -241,8 +245,8 @@ class Progress:
 
 
 class RankPart:
-    """This rank's own part: callbacks, what the user's hooks save, metrics that are still being
-    summed.
+    """The state that each rank saves for itself: callbacks, what the user's hooks save, and metrics
+    that are still being summed.
 
     Create it when the model and the callbacks are set up, and before the restore.
     """
@@ -256,7 +260,9 @@ class RankPart:
         self._cut: dict[str, Any] = {}
 
     def begin_pass(self) -> None:
-        """Hooks have made what they save: from now on they are asked for it."""
+        """Call after an epoch's start hooks. From then on, snapshots call `on_save_checkpoint`,
+        which may need what those hooks create.
+        """
         self._is_training = True
         self._cut = {}
 
@@ -375,7 +381,7 @@ class RankPart:
         self.objects.report_missing()
 
     def _copy_of(self, stored: Any, read_live: Callable[[], Any], name: str) -> Any:
-        """The script's code may keep or change what it is given."""
+        """Decode a copy of a stored value, because the script's code may keep or change it."""
         return with_live(stored_copy(stored), read_live, self.objects, name)
 
     def _call_load_hooks(
@@ -594,7 +600,7 @@ class OwnModels:
                 SaveWarning,
                 stacklevel=2,
             )
-        # One may be replaced in mid-run.
+        # A callback may have replaced one of its models since the last snapshot.
         self._models |= {name: one for name, one in found.items() if name in self._models}
         return {name: one.state_dict() for name, one in self._models.items()}
 
@@ -692,15 +698,16 @@ def _detached(value: Any) -> Any:
 
 
 def _has_other_folder(callback: Any, states: Mapping[str, Any]) -> bool:
-    """ModelCheckpoint forgets its saves if a launch gives it another folder."""
+    """Return True if a ModelCheckpoint has another folder than before, so it forgets its saves."""
     state = states.get(callback.state_key, {})
     return "dirpath" in state and state["dirpath"] != getattr(callback, "dirpath", state["dirpath"])
 
 
 def _has_renamed_folder(callback: Any, state: Mapping[str, Any]) -> bool:
-    """A restart may reach its folder through a link that is named after the time.
+    """Return True if a ModelCheckpoint's folder is the saved one, perhaps under another name.
 
-    ModelCheckpoint would then forget its best score.
+    A restart may reach it through a link that is named after the time. ModelCheckpoint would then
+    forget its best score.
     """
     try:
         return os.path.samefile(callback.dirpath, state["dirpath"])

@@ -45,7 +45,7 @@ def repeat_step_end(trainer: Any, fetcher: Any, *, validates: bool | None = None
     with ExitStack() as stack:
         if validates is None:
             _end_batch(trainer, loop)
-        else:  # the interval may be a time
+        else:  # use the saved decision, because the interval may be a time
             stack.enter_context(
                 Patch(declared.LIGHTNING_LOOP, loop, _should_check_val_fx=lambda *_: validates)
             )

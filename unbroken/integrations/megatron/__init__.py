@@ -14,7 +14,7 @@ __all__ = ["load", "save"]
 
 
 def __getattr__(name: str) -> Any:
-    # Python asks before it imports a submodule.
+    # `from package import submodule` comes here first, and must not import `checkpoints`.
     if name.startswith("__") or importlib.util.find_spec(f"{__name__}.{name}"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"{__name__}.checkpoints"), name)

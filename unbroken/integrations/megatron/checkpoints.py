@@ -27,7 +27,7 @@ UNTESTED = (0, 22)
 
 require("megatron-core", UNTESTED, extra="megatron")
 
-# Not before its version is known to fit.
+# Import Megatron-Core only after its version has been checked.
 from megatron.core.dist_checkpointing import mapping, state_dict_utils, utils, validation  # noqa: E402
 from megatron.core.dist_checkpointing.dict_utils import merge, nested_values  # noqa: E402
 from megatron.core.dist_checkpointing.mapping import ShardedObject, ShardedTensor  # noqa: E402

@@ -1,7 +1,8 @@
 """Keep Megatron-LM's global batch on another number of ranks.
 
 Megatron chooses its accumulation itself, and starts only if the batch divides. The launcher
-therefore gets the sizes that fit. Uneven shares would be wrong here: a filler's router losses and
+therefore gets the world sizes that fit. Other trainers fill an uneven share with a micro-batch of
+weight 0 (`data/kept_batch.py`). That would be wrong here, because such a batch's router losses and
 token counts do not pass through the loss that we could weigh.
 """
 
@@ -20,11 +21,12 @@ from unbroken.data.kept_batch import KeptBatch, StepSplit, divisors
 def keep_default_batch(
     config: Any, find_plan: Callable[[StepSplit], StepSplit | None]
 ) -> StepSplit | None:
-    """Without `--global-batch-size`, the batch follows the number of ranks.
+    """Give a job without `--global-batch-size` the global batch that its run began with.
 
-    Give it the run's size, and return the plan if there is one.
+    Megatron's default would follow the number of ranks. Returns the run's planned split, or None if
+    the job sets its batch size itself.
     """
-    # None in versions whose `pretrain` parses them.
+    # The arguments are still None in versions whose `pretrain` parses them.
     args: Any = getattr(sys.modules["megatron.training.global_vars"], "_GLOBAL_ARGS", None)
     if (
         getattr(args, "_is_global_batch_size_explicitly_specified", True)

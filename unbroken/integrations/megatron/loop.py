@@ -145,13 +145,15 @@ class MegatronLoop(Adapter):
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         change = self.own_loop.split_change
-        # Else this may be another rank's state.
+        # On another number of ranks, `saved` may be another rank's state.
         if change is None or not change.is_resized:
             self._parts.load_rank_state(saved)
 
     def _resplit(self, saved: dict[str, Any], change: Any) -> int | None:
-        """The default sampler deals one sequence of samples, so any split continues at the first
-        unused one.
+        """Tell whether another batch split continues at the first unused sample: 0 if so, else
+        None.
+
+        It does with the default sampler, which hands out one sequence of samples to all ranks.
         """
         return 0 if change.now["sampler"] == "single" else None
 
@@ -169,7 +171,8 @@ class MegatronLoop(Adapter):
 
         That saves reading an older checkpoint at each restart.
         """
-        # The schedule is known only after Megatron's load.
+        # With this option, the schedule is known only after Megatron's load, so `_setup` opens the
+        # run.
         if not self.trainer.get_args().use_checkpoint_opt_param_scheduler:
             self._try_to_open(chunks, optimizer, scheduler)
         if self.is_resumed:
@@ -239,7 +242,7 @@ class MegatronLoop(Adapter):
         self.start_epoch()
 
     def _trigger(self, event_name: str) -> None:
-        # The restored state includes them.
+        # The restored state already includes the effects of this step's callbacks.
         if self._is_passing_through and event_name in ("on_train_step_start", "on_train_step_end"):
             return
         self.original["trigger"](event_name)
@@ -254,7 +257,7 @@ class MegatronLoop(Adapter):
             return self._pass_through(self._repeated["result"])
         self.before_fetch()
         counters = job.read_progress(self.trainer)
-        self._batches.forget()  # those of --iterations-to-skip
+        self._batches.forget()  # what Megatron has fetched for --iterations-to-skip
         count = self.trainer.get_num_microbatches()
         if self.skips_step:
             result = self._skip_step(count, args, kwargs)
@@ -274,7 +277,7 @@ class MegatronLoop(Adapter):
         return result
 
     def _pass_through(self, result: list[Any]) -> tuple[Any, ...]:
-        """Stand in for the step that the restored state includes."""
+        """Return the saved result of the restored step, whose evaluation or save is repeated."""
         self._repeated = None
         with self.own_loop.streams.aside():
             self._batches.skip(self.trainer.get_num_microbatches())
@@ -283,6 +286,7 @@ class MegatronLoop(Adapter):
 
     @guarded
     def _keep_step(self, iteration: int) -> None:
+        """Ask for an early snapshot if an evaluation or a save follows this iteration."""
         step = self._last_step
         self._last_step = None
         if (
@@ -299,9 +303,10 @@ class MegatronLoop(Adapter):
         )
 
     def _record_batches(self, count: int, losses: Mapping[str, Any]) -> None:
-        """Megatron has averaged the loss over the micro-batches and the replicas.
+        """Journal the step's micro-batches, with the whole loss on the first.
 
-        Only the last pipeline stage knows it.
+        Megatron has averaged the loss over the micro-batches and the replicas. Only the last
+        pipeline stage knows it.
         """
         loss = losses.get("lm loss", next(iter(losses.values()), None))
         for batch in self._batches.take(count):

@@ -31,16 +31,16 @@ UNPROTECTED = (
 )
 
 LIBRARIES = frozenset(("apex", "megatron", "transformer_engine"))
-"""The engine and `ModuleState` describe their state.
+"""The libraries whose attributes the search for held state leaves out.
 
-Their other attributes are caches and whole gradient buffers.
+`MegatronEngine` and `ModuleState` save their state. The rest are caches and gradient buffers.
 """
 
 _RANDOM = "megatron.core.tensor_parallel.random"
 
 
 class MegatronParts:
-    """One rank's objects. The constructor uses no collective.
+    """One rank's model chunks, optimizer and scheduler. The constructor uses no collective.
 
     Args:
         chunks: The wrapped models, one for each virtual pipeline stage.
@@ -131,7 +131,9 @@ def find_parts(
     program: str,
     directory: str | os.PathLike[str],
 ) -> MegatronParts | None:
-    """Call on all ranks. Returns None on all, with a warning, if one of them cannot be saved.
+    """Return this rank's `MegatronParts`. Call on all ranks.
+
+    Returns None on all, with a warning, if one rank's objects cannot be saved.
 
     Raises:
         Refused: One cannot be saved, and the job must not train without snapshots.
@@ -147,6 +149,7 @@ def find_parts(
 
     # A feature may show on one pipeline stage only, and all ranks must open the run or none.
     world_size = dist.get_world_size()
+    # `first` is the lowest rank with such a feature, or `world_size` if there is none.
     first = world_size - _largest(world_size - dist.get_rank() if feature else 0, chunks)
     if parts is not None and first == world_size:
         parts.engine.create_moments()

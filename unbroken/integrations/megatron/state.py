@@ -1,4 +1,6 @@
-"""Where Megatron-LM keeps its state, in the versions that are supported.
+"""Read and write Megatron-LM's counters, settings and data iterators, for `MegatronLoop`.
+
+These functions hide where each supported version keeps them.
 
 `megatron` is the module `megatron.training.training`.
 """
@@ -124,7 +126,10 @@ def evaluates_or_saves(megatron: Any, iteration: int) -> bool:
 
 
 def counts_warm_up(megatron: Any) -> bool:
-    """Return True if Megatron relies on the first iterations of a process to compute."""
+    """Return True if Megatron needs a process's first iterations to compute, as for CUDA graphs.
+
+    A restart then cannot pass through an iteration only to repeat its evaluation.
+    """
     args = megatron.get_args()
     has_graphs = getattr(args, "cuda_graph_impl", "none") != "none"
     return has_graphs or getattr(args, "distributed_timeout_seconds_after_init", None) is not None
@@ -159,7 +164,7 @@ def save_if_missing(
 ) -> None:
     """Write Megatron's last checkpoint if a failure has interrupted that.
 
-    Megatron takes a job without steps left for saved.
+    If no steps are left, Megatron assumes that it has saved already.
     """
     folder = megatron.get_args().save
     if not folder or _newest_in(folder) == str(progress["iteration"]):

@@ -1,4 +1,6 @@
-"""Look at the actors that a controller depends on: whether they live, compute, and where they are.
+"""Find out whether Ray actors are alive, whether they compute, and which line they are at.
+
+`verl/watch.py` uses this to tell why the actor that runs verl's loop is waiting.
 
 A probe on each of their nodes reads that from the kernel, because an actor may be stuck.
 """
@@ -54,7 +56,7 @@ class _Process(NamedTuple):
 
 
 class Actors:
-    """Actors by a name for the user."""
+    """Observes a set of actors. `handles` has them by the name that messages give them."""
 
     def __init__(self, handles: Mapping[str, Any]) -> None:
         self._handles = handles
@@ -121,7 +123,7 @@ class Actors:
 
 
 class _Probe:
-    """The actors of one node."""
+    """Reads the state of the actors' processes on one node. On a remote node, it is an actor."""
 
     def __init__(self, processes: Mapping[str, _Process]) -> None:
         self._processes = processes
@@ -149,7 +151,7 @@ class _Probe:
 
 
 def _allow_dumps(actor: object) -> _Process:
-    """Runs in the actor."""
+    """Run in an actor: make it dump its stacks at `_DUMP_SIGNAL`, and return its process."""
     dump = tempfile.TemporaryFile()  # noqa: SIM115  (faulthandler keeps it)
     faulthandler.register(_DUMP_SIGNAL, dump)
     return _Process(own_node(), hostname(), os.getpid(), f"/proc/{os.getpid()}/fd/{dump.fileno()}")

@@ -1,4 +1,4 @@
-"""What the workers of a standing cluster know of their driver."""
+"""What the workers of a standing Ray cluster know of their driver. `standing.py` passes it on."""
 
 from __future__ import annotations
 
@@ -18,5 +18,5 @@ class Driver(Struct, frozen=True):
     settings_file: str
 
     def round(self, num_moves: int) -> str:
-        """Return the value of `ROUND_VARIABLE`, after rank 0 has changed its node so often."""
+        """Return the `ROUND_VARIABLE` after rank 0 has changed nodes `num_moves` times."""
         return f"{self.launch}/{num_moves:09d}/{self.attempt:09d}"

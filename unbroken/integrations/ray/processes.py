@@ -1,4 +1,7 @@
-"""Leave Ray's processes to Ray, and name the actor behind an error that ends its driver."""
+"""Mark the processes that Ray starts, so that Ray manages them and our launcher does not.
+
+`root_error` also finds the actor and the error behind an exception that ends Ray's driver.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def patch_tune(module: ModuleType) -> None:
 
 
 def _respect_memory_limit(trainer: str) -> None:
-    """Ray kills a worker when this share of the node's memory is in use."""
+    """Tell unbroken the share of the node's memory above which Ray kills a worker."""
     if environment("RAY_RAYLET_PID") and environment("RAY_memory_monitor_refresh_ms") != "0":
         os.environ[USABLE_MEMORY] = environment("RAY_memory_usage_threshold") or "0.95"
 

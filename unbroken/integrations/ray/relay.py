@@ -1,4 +1,7 @@
-"""The actors that stand in for the launcher on the nodes of a standing cluster.
+"""The actors that stand in for the launcher on the nodes of a standing Ray cluster.
+
+The launcher runs only on the driver's node. A worker elsewhere sends its requests to its node's
+`NodeKeeper`, which passes them through the one `Gateway` to the launcher's socket.
 
 They take no resources, and end with the launcher. The gateway owns the keepers, so they end with
 it too, and each node's agent ends with its keeper.
@@ -41,7 +44,7 @@ _REQUEST = link.Request | attached_link.Request
 
 
 def start_gateway(attachment: Attachment, driver: Driver) -> None:
-    """Call in each driver. It does not wait for the actor's start."""
+    """Start the launch's `Gateway` unless it exists, without waiting. Call in each driver."""
     options = on_node(own_node()) | {"lifetime": "detached", "max_concurrency": MAX_REQUESTS}
     named = {"name": driver.launch, "namespace": NAMESPACE, "get_if_exists": True}
     ray.remote(Gateway).options(**options, **named).remote(attachment.link, attachment.supervisor)
@@ -76,7 +79,10 @@ class NodeLink:
 
 
 class Gateway:
-    """Runs beside the launcher, whose socket is at `path`."""
+    """The actor that runs beside the launcher, creates the keepers and forwards their requests.
+
+    `path` is the launcher's socket, and `launcher` its pid.
+    """
 
     def __init__(self, path: str, launcher: int) -> None:
         self._path = path
@@ -96,10 +102,11 @@ class Gateway:
             return self._keepers[node]
 
     def move_rank_0(self, node: str) -> int:
-        """Ray may leave out the node of the last coordinator, which must commit its snapshot.
+        """Note that rank 0 is on `node`, and return how often the coordinator has changed nodes.
 
-        Returns how often that has happened. A later round takes the run's lease at once, so the
-        number stays if that node still trains.
+        After a restart, Ray may leave out the last coordinator's node, whose agent must first
+        commit its snapshot. A higher count takes the run's lease at once, so the count stays if
+        that node still trains.
         """
         before = self._keepers.get(self._first_node) if node != self._first_node else None
         if before is not None:
@@ -183,7 +190,7 @@ class NodeKeeper:
         return not self._workers or any(map(is_alive, self._workers))
 
     def end_coordinators(self, *, is_final: bool) -> bool:
-        """Wait until they have committed and exited. Returns False if one still has workers."""
+        """Wait for this node's coordinators to commit and exit. False if one still has workers."""
         hello = Hello(role="observer", pid=os.getpid())
         for directory, lineage in list(self._coordinated):
             try:

@@ -1,4 +1,9 @@
-"""Attach to the workers of a Ray cluster that the driver has not started."""
+"""Attach to the workers of a standing Ray cluster: one that the driver has not started.
+
+Under `ray job submit`, for example, the workers do not inherit the driver's environment. The driver
+therefore adds our variables to the job's runtime environment, and starts the gateway. A worker then
+reaches the launcher through its node's keeper. `relay.py` has both actors.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +139,7 @@ def _through_keeper(attachment: Attachment) -> Attachment:
 
 @functools.cache
 def _node_link() -> NodeLink | None:
-    """Few of a job's processes train, so only their nodes get a keeper."""
+    """Connect to this node's keeper on first use, so that only nodes that train get one."""
     import ray
 
     from unbroken.integrations.ray.relay import NodeLink

@@ -1,4 +1,4 @@
-"""Decide whether a controller's phase hangs.
+"""Decide whether a phase of verl's loop hangs, such as the rollout or the actor's update.
 
 The phases of a step differ too much for one limit, so each learns its own from the longest time
 that it has gone without progress. An actor that computes gets far longer. It may also be spinning
@@ -20,7 +20,9 @@ BUSY_FLOOR_S = 3 * STEP_TIMEOUT_S
 
 
 class Standstill:
-    """It reads no clock.
+    """Measures the time without progress, for `verl/watch.py`.
+
+    Call `mark` when a phase begins or ends, and `is_overdue_after` periodically. It reads no clock.
 
     Args:
         timeout_s: The user's limit for the time without progress, or None to learn it.
@@ -54,7 +56,7 @@ class Standstill:
         self.lasted_s = self._idle_s = 0.0
 
     def is_overdue_after(self, seconds: float, *, is_busy: bool) -> bool:
-        """Let time pass, in which some actor was busy or none."""
+        """Let `seconds` pass, and return True if the phase hangs. `is_busy`: an actor computed."""
         self.lasted_s += seconds
         self._idle_s = 0.0 if is_busy else self._idle_s + seconds
         if self._timeout_s:

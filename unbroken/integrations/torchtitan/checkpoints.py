@@ -31,7 +31,7 @@ require("torchtitan", UNTESTED, extra="torchtitan")
 
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType, async_save, save  # noqa: E402
 
-# Not before its version is known to fit.
+# Import torchtitan only after its version has been checked.
 from torchtitan.components.checkpointer import MODEL, AsyncMode  # noqa: E402
 from torchtitan.components.checkpointer import CheckpointManager as TorchtitanManager  # noqa: E402
 from torchtitan.tools import filesystem  # noqa: E402
@@ -163,7 +163,7 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
         if self.run_folder == self.folder:
             return False
         wanted = self._find_load_step() if step == -1 else step
-        # Not a Hugging Face export.
+        # A `step-N` folder without `.metadata`, such as a Hugging Face export, does not count.
         is_saved = filesystem.isfile(
             filesystem.join(self._create_checkpoint_id(wanted), ".metadata")
         )

@@ -92,7 +92,8 @@ class TitanLoop(Adapter):
             optimizer=list(self.optim.optimizers),
             scheduler=list(self.optim.lr_schedulers),
             extras=extras,
-            # torchtitan's loaders cannot be split anew.
+            # There is no `resplit`, because torchtitan's loaders cannot continue another batch
+            # split.
             settings={
                 "loader": "torchtitan",
                 **self.batch_settings(),
@@ -113,7 +114,8 @@ class TitanLoop(Adapter):
         return {"trainer": self.trainer, "loss": self.engine.loss_fn}
 
     def rank_state(self) -> dict[str, Any]:
-        # The loader's state would change the random state that is being restored.
+        # While the run opens, asking the loader for its state would change the random state that is
+        # being restored.
         if not self.is_open:
             return {}
         loader = self.trainer.dataloader
@@ -174,7 +176,9 @@ class TitanLoop(Adapter):
 
     @guarded
     def _keep_step(self) -> None:
-        # A pipeline is set up by its first pass, which must train.
+        """Ask for an early snapshot if a save or a validation follows this step."""
+        # A restart could not begin with the validation: a pipeline's first pass sets it up, and
+        # must train.
         if self._validates() and self.dims.pp_enabled:
             return
         if self._saves() or self._validates():

@@ -21,7 +21,7 @@ Stage = Literal["generated", "trained"]
 
 
 class KeptBatches:
-    """Stores plain data. No error of the storage reaches the training."""
+    """Stores batches as files, for `Controller`. No error of the storage reaches the training."""
 
     def __init__(self, tier: Tier) -> None:
         self._tier = tier

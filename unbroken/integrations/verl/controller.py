@@ -49,7 +49,10 @@ _SEAMS = ("step", "prepare_step", "_next_train_batch", "train_dataloader_it", *P
 
 
 class Controller:
-    """One training."""
+    """Wraps the methods of one `PPOTrainer`, and reports its steps to all workers' adapters.
+
+    It lives in the actor that runs verl's loop. Call `open` in place of verl's load.
+    """
 
     def __init__(self, trainer: Any, attachment: Attachment) -> None:
         self._trainer = trainer
@@ -126,7 +129,7 @@ class Controller:
                     _next_train_batch=partial(self._next_prompts, trainer._next_train_batch),
                 )
             )
-            if self._is_resumed:  # the first snapshot follows that validation
+            if self._is_resumed:  # the initial validation ran before the first snapshot
                 trainer.config.trainer.val_before_train = False
                 stack.enter_context(own_files.continued_log(trainer.global_steps))
             fit(manager)
@@ -169,7 +172,10 @@ class Controller:
         return prepare() if self._rollout is None else {}
 
     def _next_prompts(self, fetch: Callable[..., Any], *args: Any) -> Any:
-        """Only a step's first prompts name it. Those that refill it depend on the responses."""
+        """Fetch prompts, and keep a digest of each step's first fetch for the journal.
+
+        Later fetches refill the step and depend on the responses, so they do not identify its data.
+        """
         prompts = fetch(*args)
         if not self._first_prompts:
             self._first_prompts = text_digest(packing.encode(list(prompts["raw_prompt"])) or b"")
@@ -197,7 +203,10 @@ class Controller:
         return batch, metrics
 
     def _sample_ended(self, sleep: Callable[[], None]) -> None:
-        """If an engine has died, this is where verl notices that the batch is only a remainder."""
+        """Put the rollout engine to sleep, and only then keep the rollout.
+
+        If an engine has died, the batch is incomplete, and verl notices that only in `sleep`.
+        """
         keep, self._keep_rollout = self._keep_rollout, None
         sleep()
         if keep is not None:

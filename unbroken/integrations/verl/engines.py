@@ -1,6 +1,6 @@
-"""Ask the rollout servers whether their engines live and generate.
+"""Ask verl's rollout servers whether their inference engines are alive and generating tokens.
 
-Their processes show neither. A server outlives vLLM's engine, which is its child, and SGLang's
+`Watch` cannot tell that from their processes. A server outlives vLLM's engine, and SGLang's
 scheduler takes a whole core while it is idle.
 """
 

@@ -1,4 +1,7 @@
-"""verl's own checkpoints and its file log. `settings` is the `trainer` section of its config."""
+"""Find verl's own `global_step_N` checkpoints, and continue its log file after a restart.
+
+`settings` is the `trainer` section of verl's config.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Copy a batch out of verl's TransferQueue as plain data, and back into another one."""
+"""Copy a batch out of verl's TransferQueue as plain data, and back into another one.
+
+The queue holds a step's rollouts and dies with Ray, so `Controller` stores a copy for a restart.
+"""
 
 from __future__ import annotations
 

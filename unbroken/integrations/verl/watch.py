@@ -1,4 +1,4 @@
-"""Watch the controller's phases, and end it when an actor has died or the step hangs.
+"""Watch the controller, which runs verl's loop, and end it if an actor dies or a step hangs.
 
 verl notices neither during a rollout. It polls for ever, or trains on the responses that it has.
 """
@@ -39,11 +39,11 @@ PHASES = {
     "on_sample_end": "the rollout engine's sleep",
     "on_step_end": "the transfer of the weights",
 }
-"""By the trainer's method. Between them the controller runs the user's code, which is not timed."""
+"""The timed phases, by the trainer's method. The user's code between them is not timed."""
 
 
 class Watch:
-    """One `fit`.
+    """Times the phases of one `fit` call. Inside `watching`, a thread checks every `LOOK_S`.
 
     Args:
         timeout: The option `hang_timeout`.
@@ -147,7 +147,7 @@ class Watch:
             if generated != tokens:
                 tokens = generated
                 self._standstill.progressed()
-            # Looks are counted, and not the clock, so a suspended job does not hang.
+            # Count the checks instead of reading a clock, so that a suspended job is no hang.
             is_overdue = self._standstill.is_overdue_after(LOOK_S, is_busy=is_busy)
             if is_overdue and self._phase and self._detects_hangs:
                 _fail(RuntimeError(self._diagnosis()))
@@ -192,6 +192,9 @@ def _handles(trainer: Any, manager: Any) -> dict[str, Any]:
 
 
 def _fail(reason: Exception) -> NoReturn:
-    """The controller's thread may be blocked. Its death ends the driver, with this reason."""
+    """Report the reason and exit at once, because the controller's thread may be blocked.
+
+    The controller's death ends the driver.
+    """
     write_error_file(reason, None)
     exit_without_unwinding(1)

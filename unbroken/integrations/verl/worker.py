@@ -1,4 +1,7 @@
-"""A training worker's part: an `Adapter` whose events come from the controller, through `call`."""
+"""The adapter in each of verl's training workers, which hold the models but do not run the loop.
+
+`Controller` calls `open_run` in each worker's actor, and then sends the events through `call`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from unbroken.worker.attach.trainings import training
 
 OPTIONS = {
     "snapshot_every": "1 step",
-    # Offloading replaces the tensors during a step, so nothing may read them behind it.
+    # Offloading replaces the tensors during a step, so no background thread may read them.
     "rescue": False,
     # A worker idles for a whole rollout. The controller knows why, so it watches for hangs.
     "hang_timeout": "off",
@@ -61,7 +64,7 @@ def call(actor: Any, method: Callable[..., None], *args: Any) -> None:
 
 
 class WorkerAdapter(Adapter):
-    """The actor's and the critic's engines. The reference model never changes."""
+    """Saves the actor's and the critic's training engines. The reference model never changes."""
 
     def __init__(self, actor: Any, directory: str, job: Job, exits: ExitStack) -> None:
         super().__init__(actor, directory, **OPTIONS)
@@ -149,6 +152,6 @@ class WorkerAdapter(Adapter):
 
 
 def _await_device() -> None:
-    """verl offloads to host memory without waiting for the copies."""
+    """Wait for the device, because verl offloads to host memory without waiting for the copies."""
     if torch.accelerator.is_available():
         torch.accelerator.synchronize()
