@@ -1,6 +1,6 @@
 """The batch that this process is working on, for the report of an error.
 
-The loop drivers keep `current` up to date.
+The training loops keep `current` up to date, and `worker/error_report.py` calls `describe_batch`.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from unbroken.core.interpreter.bad_sample import describe_sample
 
 @dataclass
 class Batch:
-    """`index` counts within `epoch`, and `unit` among this rank's micro-batches of the step.
+    """A position in the data, such as batch 12 of epoch 0.
 
-    All count from 0, and None is unknown.
+    `index` counts within `epoch`, and `unit` among this rank's micro-batches of the step. All count
+    from 0, and None means unknown.
     """
 
     epoch: int | None = None

@@ -1,5 +1,8 @@
-"""The cause of a failure and its remedy, in the words that the terminal, `status`, `report`, the
-dashboard and the webhook all show.
+"""Describe the cause of a failure, and choose its remedy.
+
+The launcher turns a `Failure` into a `Cause`, whose text reads like "Rank 3 on gpu-7 failed at
+train.py:80 in step 12: ...". The terminal, `status`, `report`, the dashboard and the webhook all
+show these same words.
 """
 
 from __future__ import annotations
@@ -78,7 +81,7 @@ MORE_TIME: dict[Timeout, str] = {
         "init_process_group or Lightning's strategy, or the Trainer's `ddp_timeout`."
     ),
 }
-"""One of these follows the remedy of a rank that may only be slow. No other timer would help."""
+"""Extra advice for a rank that may only be slow, by the timeout that has expired."""
 
 _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
     (
@@ -176,9 +179,11 @@ class Cause(Struct, frozen=True, kw_only=True):
         line: The script's innermost line.
         batch: The batch in progress, and the sample if the error came from one.
         part: The device or node that was found to be at fault.
-        message: The whole error of a refusal, if `error` lacks its advice.
+        message: The whole text with which unbroken refused to go on, if `error` lacks the advice.
         raised_in: The part of unbroken that has raised the error, if one has.
-        way_out, follows_data, expired: See `Failure`.
+        way_out: How the user can continue if unbroken has probably caused the error.
+        follows_data: Skipping the step would get past the error.
+        expired: The timeout that has ended the attempt, if one has.
     """
 
     kind: CauseKind = "unknown"
@@ -286,9 +291,9 @@ class GiveUpReport(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, reason: str, failure: Failure | None, own_node: str) -> GiveUpReport:
-        """Record the end of a launch.
+        """Build the report from the launcher's message and its last failure.
 
-        `failure` is its last one, which counts only if the reason quotes it.
+        `failure` becomes the cause only if `reason` quotes it.
         """
         if failure is None or failure.what not in reason:
             return cls(reason=reason, rule=reason)

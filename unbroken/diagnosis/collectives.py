@@ -1,5 +1,8 @@
 """Read this process's latest collectives from PyTorch's flight recorder, which is on by default.
 
+During a hang, `hangs.py` compares these calls between ranks, to find one that has skipped a
+collective or called another. The backends record differently:
+
                     Gloo                   NCCL
 ------------------  ---------------------  -----------------------------------------------------
 Recorder            One for the process    Another one. From torch 2.15, it is found by the
@@ -46,7 +49,7 @@ _EQUAL_SIZES = ("all_reduce", "broadcast", "reduce", "_all_gather_base", "_reduc
 """Collectives whose input has the same size and type on all ranks."""
 
 _GLOO_GATHER = "gloo:all_gather"
-"""Likewise. NCCL's may gather unequal parts."""
+"""Gloo's all-gather needs equal inputs too. NCCL's may gather inputs of different sizes."""
 
 
 class Call(Struct, frozen=True, omit_defaults=True):
@@ -72,9 +75,10 @@ class Call(Struct, frozen=True, omit_defaults=True):
 
 
 class Recording(Struct, frozen=True):
-    """`calls` has each group's oldest unfinished call and the one before it, or else its last.
+    """What the flight recorders of one rank hold, reduced to a few calls.
 
-    `count` grows with every call.
+    `calls` has each process group's oldest unfinished call and the one before it, or else its last
+    call. `count` grows with every call, so two recordings show whether the rank has made progress.
     """
 
     calls: tuple[Call, ...] = ()
@@ -106,7 +110,7 @@ class _Dump(Struct):
 def read_recorders() -> Recording:
     """Return what the recorders of this process hold.
 
-    A full one takes some tens of milliseconds, with the GIL.
+    Reading a full recorder takes some tens of milliseconds, and holds the GIL.
     """
     c10d = sys.modules.get("torch._C._distributed_c10d")
     calls: list[Call] = []
@@ -114,6 +118,7 @@ def read_recorders() -> Recording:
     seen = set()
     for name, arguments in _RECORDERS:
         try:
+            # The arguments are includeCollectives and onlyActive.
             dumped = getattr(c10d, f"{name}_json")(True, False, **arguments)
         except (AttributeError, TypeError):  # this build or version of torch has no such recorder
             continue
@@ -191,6 +196,7 @@ def unfinished_lines(dump: Callable[[bool, bool, bool], bytes]) -> dict[int, str
 
     Only the pickled dump has stacks, and it is parsed as data.
     """
+    # The arguments are includeCollectives, includeStackTraces and onlyActive.
     return _lines_of(
         describe_pickle(dump(True, True, True), "the flight recorder").get("entries") or ()
     )
@@ -207,6 +213,8 @@ def _lines_of(entries: Iterable[Any]) -> dict[int, str]:
 
 
 def _around_first_pending(entries: list[_Entry]) -> list[_Entry]:
+    """Return the oldest unfinished call and the one before it, or else the last call."""
+    # The entries of a coalesced call share a number, and the last one stands for the whole call.
     whole = list(
         {
             entry.p2p_seq_id if entry.is_p2p else entry.collective_seq_id: entry
@@ -221,7 +229,7 @@ def _around_first_pending(entries: list[_Entry]) -> list[_Entry]:
 
 def _call(entry: _Entry, lines: Mapping[int, str]) -> Call:
     backend, _, name = entry.profiling_name.rpartition(":")
-    name = name.partition(" ")[0]  # a send has its peers there
+    name = name.partition(" ")[0]  # the name of a send is followed by its peers
     group = entry.process_group[0]
     size = ""
     if (name in _EQUAL_SIZES or entry.profiling_name == _GLOO_GATHER) and entry.input_dtypes:

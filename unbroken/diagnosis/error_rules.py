@@ -1,6 +1,7 @@
-"""The words in which drivers, collective libraries, file systems and clients report a failure.
+"""The patterns with which `errors.py` classifies the text of one exception.
 
-Each rule reads one exception's text.
+They match the words of drivers, collective libraries, file systems and network clients. For
+example, "uncorrectable ECC error" has the kind "device", and proves that the device is broken.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from unbroken.core.restarts.failures import CauseKind, Part
 class Rule(NamedTuple):
     """A text that contains `pattern`, and also `context`, has this kind.
 
-    `broken` is the part that it proves broken.
+    `broken` names the hardware, a device or a node, that such an error proves to be broken.
     """
 
     kind: CauseKind
@@ -135,7 +136,8 @@ def _numbered(prefix: str, codes: dict[CauseKind, tuple[int, ...]]) -> list[Rule
 
 
 _MEMORY = (
-    # Triton's limit is that of a kernel, and the loader's message is about the libraries' order.
+    # Neither is a lack of memory. Triton's limit applies to one kernel, and the dynamic loader's
+    # error depends on the order in which libraries are loaded.
     Rule("script", r"out of resource: shared memory|in static TLS block"),
     Rule(
         "host_memory",
@@ -311,9 +313,9 @@ _AMBIGUOUS = (
 )
 
 RULES = (*_MEMORY, *_DEVICE, *_COLLECTIVES, *_AMBIGUOUS)
-"""The first that matches decides.
+"""The first rule that matches decides.
 
-PyTorch appends the same hints to all errors of a device, so no rule reads those.
+PyTorch appends the same hints to all errors of a device, so no rule reads those hints.
 """
 
 PLAIN = re.compile(

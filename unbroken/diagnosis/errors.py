@@ -1,8 +1,8 @@
-"""Tell from a worker's error what has failed.
+"""Classify a worker's exception: has the script, the data, a device or the storage failed?
 
-An outage is waited for and a broken device is evicted, so a plain bug must never read as either.
-The rules in `error_rules.py` therefore skip what an error quotes, and the errors that a program
-raises about its own values.
+The launcher waits for the end of an outage and evicts a broken device, so a plain bug must never
+be taken for either. The rules in `error_rules.py` therefore skip quoted text, and the errors that a
+program raises about its own values. `KeyError: 'out of memory'` is a bug in the script.
 """
 
 from __future__ import annotations
@@ -44,9 +44,10 @@ _GENERIC = re.compile(r"(RuntimeError|Exception|SystemExit)\b")
 
 
 class Reading(NamedTuple):
-    """What an error says.
+    """The classification of an error.
 
-    `line` is the line of it that tells, and `broken` the part that it proves broken.
+    `line` is the line of its text that decided the kind. `broken` names the hardware that the error
+    proves to be broken, if any.
     """
 
     kind: CauseKind
@@ -77,7 +78,7 @@ def read_error(message: str, stack: Stack = (), trace: str = "") -> Reading:
 def with_kernel_output(reading: Reading, output: str) -> Reading:
     """Explain an ambiguous error of the device by what a kernel has printed before it stopped.
 
-    All later calls fail then.
+    After a kernel's assertion or timeout, all later calls to the device fail.
     """
     if reading.broken or reading.kind not in ("device", "unknown"):
         return reading
@@ -141,14 +142,17 @@ def _causes(chain: list[Link]) -> list[Link]:
 
 
 def _has_failed_to_pin(link: Link) -> bool:
-    """The driver has one error for both kinds of memory. PyTorch's device allocator has its own."""
+    """Return True if the device's driver has run out of pinned host memory.
+
+    The driver's error is the same for device memory, so the code that raised it decides.
+    """
     return "error: out of memory" in link.text and bool(rules.PINNING.search(link.code))
 
 
 def _read_outage(link: Link) -> Reading | None:
     words = _own_words(link)
-    # The first is the connection to a DataLoader's worker that has died. The second is FFmpeg,
-    # which reports a damaged video as EIO.
+    # Two errors only look like an outage: the lost connection to a DataLoader's worker that has
+    # died, and the EIO with which FFmpeg (`av`) reports a damaged video.
     if is_in(link.stack[:1], "/multiprocessing/") or words.startswith("av."):
         return None
     if found := _ERRNO.match(words):

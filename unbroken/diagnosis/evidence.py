@@ -1,5 +1,8 @@
-"""What one rank is doing while training stands still: whether it waits for other ranks, works
-alone, or is stuck.
+"""Judge whether a rank waits for other ranks, works alone or is stuck, while training stands still.
+
+A thread in the worker calls `take_sample`. `examine` compares two samples and returns the
+`Evidence` from which `hangs.py` names the cause. A rank that stays in `all_reduce` is waiting, and
+one that stays in `time.sleep` is stuck.
 """
 
 from __future__ import annotations
@@ -99,7 +102,7 @@ class RankError(Struct, frozen=True):
 
 
 class Sample(Struct, frozen=True):
-    """What a rank tells about itself.
+    """The stack and the latest collectives of a rank's training thread, at one moment.
 
     Attributes:
         reads_device: The stack is at a line where the host usually waits for its accelerator.
@@ -150,7 +153,7 @@ def examine(
     """Judge a rank from two samples.
 
     Args:
-        is_busy: It has used the CPU or moved data between them.
+        is_busy: The rank has used the CPU or moved data between the samples.
         is_in_step_collective: Its heartbeat says that it has entered the collective that ends a
             step.
     """
@@ -182,7 +185,8 @@ def examine(
 def is_from_evaluation(error: BaseException) -> bool:
     """Return True if the code that has caught an error had called an evaluation, which raised it.
 
-    Below a model or a loader, such a function may only be checking its input.
+    A function such as `validate` that a model or a loader calls may only be checking its input, so
+    it does not count.
     """
     for frame, _ in list(traceback.walk_tb(error.__traceback__))[1:]:
         code = frame.f_code
@@ -196,7 +200,7 @@ def is_from_evaluation(error: BaseException) -> bool:
 def _stays_behind_device(before: Sample, now: Sample) -> bool:
     """Return True if the host has stayed at one line while its device had work.
 
-    Any use of a tensor's value waits, such as `if loss:`.
+    Any use of a tensor's value, such as `if loss:`, makes the host wait for the device.
     """
     # SOAP and GaLore spend minutes at one line in some steps, to factorise matrices.
     if _is_in_update(now.stack):
@@ -222,7 +226,7 @@ def _has_moved(before: Sample, now: Sample) -> bool:
         return False
     if before.recording.count and now.recording.count > before.recording.count:
         return True
-    # Not their lines, which also change in a loop that polls.
+    # Compare the functions and not the lines, because the lines also change in a loop that polls.
     return _functions(before.stack) != _functions(now.stack)
 
 

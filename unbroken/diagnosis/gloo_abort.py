@@ -3,7 +3,8 @@ compare the ranks' calls.
 
 Gloo throws in a thread of its own, and C++ then terminates the process. That hits the rank which
 *receives* too many bytes, often a correct one, and leaves neither a Python stack nor the flight
-recorder. While that thread waits here, all ranks hang in the collective.
+recorder. `training/watchdog_client.py` therefore installs a terminate handler that sleeps first.
+While Gloo's thread sleeps there, all ranks hang in the collective.
 """
 
 from __future__ import annotations

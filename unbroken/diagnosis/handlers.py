@@ -1,8 +1,10 @@
 """Tell an exception that is ending a program from one that the program handles.
 
-While a `finally`, an `__exit__` or an `except` that raises again is blocked, nothing reports the
-exception. But a healthy rank also waits inside `except` blocks, for example after StopIteration.
-The source of the frames that the exception has yet to pass tells the two apart.
+Suppose that a rank raises an error, and its `finally` block waits in a barrier. Nothing reports the
+error, and the job seems to hang. The same can happen in an `__exit__`, or an `except` that raises
+again. But a healthy rank also waits inside `except` blocks, for example after StopIteration.
+`worker/rank_errors.py` asks `will_escape`, which tells the two cases apart by reading the source of
+the frames that the exception has yet to pass.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from types import CodeType, FrameType, TracebackType
 from unbroken.diagnosis.stacks import Frame
 
 _ENTRY_POINTS = ("unbroken/worker/script.py", "unbroken/worker/spawned.py")
-"""They catch an exception only to report it and to exit."""
+"""These modules catch an exception only to report it and to exit."""
 
 _EXITS = ("exit", "_exit", "quit")
 
@@ -75,7 +77,7 @@ def _blocks_ahead(trace: TracebackType) -> Iterator[tuple[FrameType, ast.Try | a
         file = frame.f_code.co_filename
         if Frame(file, line, "").module in _ENTRY_POINTS:
             return
-        # It catches an exception from a generator only to let the `with` statement raise it.
+        # contextlib catches a generator's exception only to let the `with` statement raise it.
         if file != contextlib.__file__:
             for block in reversed(_blocks_around(frame.f_code, line)):
                 yield frame, block
@@ -90,6 +92,7 @@ def _blocks_around(code: CodeType, line: int) -> list[ast.Try | ast.With]:
         lines = lines[first - 1 :]
     try:
         source = "".join(lines if first == 1 else inspect.getblock(lines))
+        # An indented function, such as a method, parses only inside a block.
         if source[:1].isspace() and first > 1:
             source, first = f"if True:\n{source}", first - 1
         tree = ast.parse(source)

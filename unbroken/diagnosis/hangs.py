@@ -1,6 +1,8 @@
 """Say who holds up a job and who waits, from the evidence of its ranks.
 
-A rank is named only if the evidence singles it out (I20).
+The agent and the launcher call `diagnose`. If rank 3 is stuck while the others wait in a barrier,
+it says "Rank 3 is stuck at train.py:80. Ranks 0 to 2 wait for it in barrier." A rank is named only
+if the evidence singles it out (I20).
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
 
     Attributes:
         ranks: The ranks that cause it. Empty if the evidence singles out none.
-        opening, place, rest: The parts of `text`. A frozen rank and a loader's worker give their
-            place only later.
+        opening, place, rest: The parts of `text`. `place` is a source line. For a frozen rank or a
+            DataLoader's worker, the watchdog fills it in later.
         is_proven: False for a mismatch that only the lines suggest, and for a clean-up after an
             exception that may still end by itself.
     """
@@ -194,7 +196,7 @@ def _blame(kind: Kind, ranks: Sequence[int], opening: str, place: str, waiting: 
 def _different_calls(ranks: Ranks) -> Diagnosis | None:
     """Find the first collective in which ranks have called different things."""
     for _, calls in sorted(_collectives(ranks).items()):
-        # Called at once.
+        # The lambda is called within this iteration, so it may use the loop's variable.
         sides = list(_grouped(calls, lambda rank: (calls[rank].name, calls[rank].size)).values())  # noqa: B023
         if len(sides) == 1:
             continue
@@ -246,7 +248,7 @@ def _deadlock(ranks: Ranks) -> Diagnosis | None:
 def _groups_with_absent_ranks(ranks: Ranks, *, has_two_sides: bool) -> set[str]:
     """Return the process groups for which a missing record means that a member has not called.
 
-    Otherwise the rank may not belong to the group.
+    In any other group, a rank without a record may not be a member at all.
     """
     members: dict[str, set[int]] = {}
     sizes = {}
@@ -262,6 +264,7 @@ def _groups_with_absent_ranks(ranks: Ranks, *, has_two_sides: bool) -> set[str]:
 
 
 def _waits_for(one: Evidence, other: Evidence, uncalled: set[str]) -> bool:
+    """Return True if the rank `one` waits in a collective that `other` has not called."""
     if one.waits_in in _OF_ALL_RANKS and other.waits_in not in _OF_ALL_RANKS:
         return True
     reached = dict.fromkeys(uncalled, -1) if other.calls else {}
@@ -316,6 +319,7 @@ def _device_left_behind(ranks: Ranks) -> Diagnosis | None:
 
 def _has_finished(evidence: Evidence, call: Call) -> bool:
     return any(
+        # If call n is pending, the rank has finished the calls up to n - 1.
         one.group == call.group and one.number - one.is_pending >= call.number
         for one in evidence.calls
     )
@@ -398,7 +402,7 @@ def _name(call: Call) -> str:
 
 
 def _line(call: Call, evidence: Evidence) -> str:
-    """Without a recorded line, the rank is still in a call that has not finished."""
+    """Return the line of a call. If none was recorded, an unfinished call is where the rank is."""
     return call.line or (evidence.place if call.is_pending else "")
 
 

@@ -1,8 +1,9 @@
-"""Tell from its last output why a process has ended without an error file.
+"""Find in a dead worker's output why it has ended, when it has left no Python exception.
 
-Native code prints its error and aborts, as NCCL's watchdog and ROCm's runtime do. Only the last
-report of a fatal error counts, and only if little follows it: the output also holds warnings,
-errors that were handled, and whatever the script prints.
+Native code prints its error and aborts, as NCCL's watchdog and ROCm's runtime do. The worker then
+writes no error file, so `cluster/launcher/root_cause.py` calls `read_output`. Only the last report
+of a fatal error counts, and only if little follows it: the output also holds warnings, errors that
+were handled, and whatever the script prints.
 """
 
 from __future__ import annotations

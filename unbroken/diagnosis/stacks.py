@@ -1,6 +1,7 @@
 """Read Python stacks: which line is the script's, and what the libraries below it are doing.
 
-A stack lists its innermost frame first.
+Reports of a hang or an error use this to point to "train.py:80 (evaluate)" instead of a line deep
+inside PyTorch. A stack lists its innermost frame first.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ _COMMAND_FOLDERS = {sysconfig.get_path("scripts"), sysconfig.get_path("scripts",
 _LIBRARIES = "torch|deepspeed|accelerate|transformers|lightning|pytorch_lightning|peft|trl"
 _SEARCH_PATH = "|".join(re.escape(entry.rstrip("/")) for entry in sys.path if os.path.isabs(entry))
 _INSTALLED = re.compile(rf".*/(?:site|dist)-packages/|(?:{_SEARCH_PATH})/(?=(?:{_LIBRARIES})/)")
-"""A library may also be a checkout, or installed with `--target`. Its name tells that without a
-look at the disk, which may be what hangs.
+"""Matches the folder in which a library is installed.
+
+A checkout, or a library installed with `--target`, is recognised by its name. That needs no look at
+the disk, which may be what hangs.
 """
 
 _STANDARD = re.compile(r"<frozen |.*/lib(?:64)?/python3\.\d+t?/")
@@ -86,7 +89,7 @@ def script_line(stack: Sequence[Frame]) -> str:
         for frame in stack
         if frame.module and not frame.module.startswith(("torch/", "unbroken/"))
     ]
-    # An installed command only calls its package.
+    # A console script in bin/ only calls its package, so its frame is the last choice.
     candidates.sort(key=lambda frame: os.path.dirname(frame.file) in _COMMAND_FOLDERS)
     return str(candidates[0]) if candidates else ""
 
@@ -112,7 +115,7 @@ def is_in(stack: Iterable[Frame], *paths: str) -> bool:
 def training_stack(main: Stack, others: Iterable[Stack]) -> Stack:
     """Return the main thread's stack, continued in autograd's thread if that runs Python code.
 
-    Accelerators have such a thread.
+    On an accelerator, the backward pass runs in such a thread, while the main thread waits.
     """
     if not main or main[0].function != BACKWARD:
         return main
@@ -157,7 +160,7 @@ def dumped_threads(text: str) -> list[Stack]:
 def loader_work(stack: Stack) -> Stack:
     """Return the frames in which a DataLoader's worker makes a batch, or nothing if it is idle.
 
-    Its outer frames are its parent's.
+    The frames outside the worker's loop are left out, because a forked worker inherits them.
     """
     functions = [frame.function for frame in stack]
     inner = stack[: functions.index(LOADER_WORKER)] if LOADER_WORKER in functions else ()

@@ -1,4 +1,4 @@
-"""Read the exceptions and stacks of a printed traceback."""
+"""Parse a printed traceback into its chain of exceptions, which `errors.py` then classifies."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Link(NamedTuple):
 def parse_traceback(text: str) -> Stack:
     """Return the stack of the last exception in a printed traceback.
 
-    That of a DataLoader's worker continues it.
+    If its message holds the traceback of a DataLoader's worker, those frames are the innermost.
     """
     frames = _FRAME.findall(text.rpartition(f"\n{HEADER}")[2])
     return tuple(Frame(file, int(line), function) for file, line, function in reversed(frames))

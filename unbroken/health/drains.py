@@ -1,6 +1,9 @@
-"""Requests to move a job off a node, and the roster of its launchers.
+"""The files with drain requests, and the roster: the list of a job's live launchers.
 
-Both are files, so they outlive the job and need no open port.
+To *drain* a node is to move the running job off it. `unbroken drain`, a health fault or a
+preemption notice writes a `Drain`, and `cluster/health/drainer.py` passes it to the leader. Each
+node also renews its `Launcher` entry, from which the command sees whether a spare is waiting. Both
+are files, so they outlive the job and need no open port.
 
 `base` is the run folder, or `health_dir` if the job has no run in a folder.
 """
@@ -28,7 +31,7 @@ T = TypeVar("T")
 
 
 class Drain(Struct, frozen=True):
-    """A request that stands until it is undone.
+    """A request to move the job off a node. It stands until it is undone.
 
     Attributes:
         launcher: The launcher that received a preemption notice. The request does not apply to a
@@ -88,10 +91,10 @@ def read_drains(base: Path) -> dict[str, Drain]:
 def read_roster(base: Path, now_s: float, without: Collection[str] = ()) -> list[Launcher]:
     """Return the live launchers: the training nodes by index, then the others.
 
-    The entries of the nodes `without` are not read.
+    The entries of the nodes named in `without` are not read.
 
-    An entry whose index a newer one has taken is out of date. Its node has been drained, or else
-    lost.
+    If two entries have the same index, the older one's node has been replaced. It is listed without
+    an index if it has been drained. Otherwise it was lost, and is left out.
     """
     skipped = {_file_name(node) for node in without}
     live = [

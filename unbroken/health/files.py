@@ -1,6 +1,6 @@
-"""The small JSON files through which monitors share results.
+"""Read and write the small JSON files, such as verdicts, that the nodes' health monitors share.
 
-They are advisory, so an unreadable file counts as absent.
+The files are only advice, so an unreadable file counts as absent.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def read_json(path: Path, kind: type[T], since_s: float = -math.inf) -> T | None
 def read_new_json(path: Path, kind: type[T]) -> T | None:
     """Like `read_json`, for a file that another node may just have created.
 
-    NFS remembers a missing name until its directory is opened.
+    NFS remembers that a name was missing until its directory is opened, so this opens it first.
     """
     for directory in (path.parent, path.parent.parent):
         with contextlib.suppress(OSError):
@@ -78,7 +78,7 @@ def write_bytes(path: Path, data: bytes, flags: int, mode: int = 0o666) -> None:
 
 @contextlib.contextmanager
 def _opened(path: Path, flags: int, mode: int = 0o666) -> Iterator[int]:
-    """A file object would make up to four more calls on the shared folder."""
+    """Open a bare descriptor. A file object would make up to four more calls on a shared folder."""
     fd = os.open(path, flags, mode)
     try:
         yield fd

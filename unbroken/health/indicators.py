@@ -1,5 +1,7 @@
 """The catalogue of indicators: what is measured on each kind of device, in which unit and from
 which source.
+
+The names, such as `temp_c`, are the keys of `Device.values` and the columns of recorded telemetry.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Tell a container's successor that it was killed for lack of memory.
+"""Tell a restarted container that the previous one was killed for lack of memory.
 
-Where the OOM killer ends a whole container, nobody is left to say so afterwards. Its launcher
-therefore keeps a mark in the run folder for as long as memory is nearly used up.
+Where the OOM killer ends a whole container, no process is left to report that. The launcher
+therefore keeps a *mark*, an empty file in the run folder, while memory is nearly used up. A later
+start that finds the mark stages its snapshots on disk instead of in memory.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from pathlib import Path
 from unbroken.core.host import cgroups
 
 LACK_S = 86400.0
-"""A restart this long after the last lack of memory takes slots in memory again.
+"""A restart this long after the last lack of memory keeps its snapshots in memory again.
 
-A leak may have caused it.
+A leak may have caused the lack, and not the snapshots.
 """
 
 LOW_SHARE = 0.1
@@ -34,14 +35,17 @@ def has_run_out(run: str, now_s: float) -> bool:
 
 
 class LowMemoryMark:
-    """Touches the run folder only when the free memory crosses a threshold."""
+    """Creates the mark when the container's free memory gets low, and removes it when it recovers.
+
+    It touches the run folder only when the free memory crosses a threshold.
+    """
 
     def __init__(self) -> None:
         self._is_needed = cgroups.is_killed_whole()
         self._path: Path | None = None
 
     def update(self, run: str) -> None:
-        """Call about once a second."""
+        """Create or remove the mark in the folder `run`. Call about once a second."""
         if not self._is_needed:
             return
         limits = cgroups.limits()
@@ -57,7 +61,7 @@ class LowMemoryMark:
                 self._path.touch()
 
     def remove(self) -> None:
-        """Also call at an orderly end."""
+        """Remove the mark. Call at an orderly end too, or the next start assumes an OOM kill."""
         if self._path is not None:
             with contextlib.suppress(OSError):
                 self._path.unlink()

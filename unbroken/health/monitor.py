@@ -1,4 +1,8 @@
-"""One round of monitoring: assess a sample of this node, record it and report."""
+"""Assess a sample of this node's hardware with the rules and an optional trained model.
+
+`unbroken health` calls `Monitor.update`, which also records the sample and builds the report. The
+launcher's monitor (`cluster/health/monitor.py`) calls only `assess`.
+"""
 
 from __future__ import annotations
 

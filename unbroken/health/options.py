@@ -1,4 +1,7 @@
-"""The monitor's settings, and what the launcher tells it about the job."""
+"""The health monitor's settings, and what the launcher tells it about the job.
+
+The monitor is a separate process (`cluster/health`), which reads both from `Update` messages.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Decide which RDMA ports must be up, and which are each other's peers.
+"""Decide which RDMA ports must be up, and which ports should have the same rate.
 
-`ibstat` and sysfs give the same facts.
+A port that is down matters only if training uses it, and nodes often have unused ports. The ports
+that carry training traffic are called *rails*, and are recognized as a large set of equal adapters.
+The readers of `ibstat` and of sysfs both call `classify`.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ def classify(ports: Sequence[Port]) -> list[Device]:
 def _disabled_rails(ports: Sequence[Port]) -> set[str]:
     """Return the ports of the adapters that have none enabled, or fewer than most equal adapters.
 
-    An unused second port is not one.
+    A second port that is disabled on most equal adapters is only unused, and is not returned.
     """
     functions = Counter(port.adapter for port in ports)
     adapters: dict[str, list[Port]] = {}

@@ -1,4 +1,7 @@
-"""The default predictor: limits, trends, and comparison with peer devices.
+"""The rules that turn a sample of a node's hardware into findings. `monitor.py` applies them.
+
+A rule is a limit (an uncorrected ECC error), a trend (a counter that grows fast), or a comparison
+with *peers*, the node's other devices of the same model (one GPU is much hotter).
 
 A false alarm removes a good node, so only a fault that the hardware or its driver reports is
 `failing`. Trends and peer comparisons are heuristics and go no further than `suspect`.
@@ -252,7 +255,7 @@ def _limits(device: Device) -> Iterator[Finding]:
 def _is_only_worn_or_hot(values: dict[str, float]) -> bool:
     """Return True for an NVMe warning about a drive that still works.
 
-    Many set the reliability bit at their rated endurance.
+    Many drives set the reliability bit as soon as they reach their rated endurance.
     """
     warning = int(values.get("critical_warning", 0))
     is_only_worn = values.get("wear_pct", 0) >= 100 and not values.get("media_errors")
@@ -299,6 +302,8 @@ def _heating(device: Device, history: History) -> Iterator[Finding]:
         [median(point[column] for point in part) for part in parts] for column in range(3)
     )
     early, late = temps[1] - temps[0], temps[2] - temps[1]
+    # The medians of the history's thirds rise by 2 C or more each time, the rise has hardly slowed,
+    # and the power has grown by at most 5 %.
     if min(early, late) >= 2 and late >= 0.7 * early and powers[2] <= 1.05 * powers[0]:
         minutes = margin / late * (times[2] - times[1]) / 60
         if minutes <= WINDOW_MIN:

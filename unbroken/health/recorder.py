@@ -1,5 +1,6 @@
-"""Record telemetry as CSV files of bounded total size, in the layout that `unbroken health train`
-reads.
+"""Record a node's samples as CSV files of bounded total size, for `unbroken health train`.
+
+The monitors append each sample. After a job's failure, `preserve` keeps the rows that led up to it.
 """
 
 from __future__ import annotations

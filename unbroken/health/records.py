@@ -1,4 +1,8 @@
-"""The records that parsers and collectors produce and the predictor consumes."""
+"""The records that parsers and collectors produce and the predictor consumes.
+
+A `Sample` of a node has a `Device` for each GPU, port or drive, with readings such as its
+temperature, and an `Event` for each logged error. The predictor turns these into `Finding`s.
+"""
 
 from __future__ import annotations
 
@@ -105,13 +109,15 @@ class Device(msgspec.Struct):
         In each of its fields, 0 is "not supported".
         """
         if mask:
+            # A two-bit field is 1 if its problem is present. Bits 8 to 11 are 1 for a correct
+            # configuration, and higher for an incorrect one.
             has_problem = any(mask >> shift & 0x3 == 1 for shift in FABRIC_HEALTH_BITS)
             is_misconfigured = mask >> 8 & 0xF > 1
             self.put("fabric_degraded", has_problem or is_misconfigured)
 
 
 class Event(msgspec.Struct):
-    """A reported error.
+    """An error that a log or a tool has reported, such as "Xid 79: GPU fell off the bus".
 
     `count` log lines were folded into it; `time` is the last one's stamp as the source wrote it.
 
@@ -244,7 +250,10 @@ def _join(preferred: dict[str, float], other: dict[str, float]) -> dict[str, flo
 
 
 class Finding(msgspec.Struct):
-    """One reason for a verdict. `is_ecc` is as in `Event`."""
+    """One reason why a node is suspect or failing.
+
+    `is_ecc` is set for an ECC error that may have changed the contents of a device's memory.
+    """
 
     device: str
     severity: Verdict

@@ -1,4 +1,4 @@
-"""The advice that several rules share."""
+"""The remedies that several rules about hardware faults share."""
 
 BMC = "Read the BMC's event log (ipmitool sel elist) to find the part."
 CABLE = "Check the cable, transceiver and switch port."

@@ -1,6 +1,8 @@
-"""The lasting verdict on a node, and its risk of a fault.
+"""The stored verdict on a node's health, and its risk of a fault within a day.
 
-It outlives monitors and jobs, and a node that recovers is on probation first.
+Monitors call `update_verdict` with each sample's findings. The verdict is a file, so it outlives
+monitors and jobs. A node whose findings have gone is on *probation* before it is healthy again: for
+an hour after it was suspect, and for a day after it was failing.
 """
 
 from __future__ import annotations
@@ -84,8 +86,8 @@ class NodeVerdict(Struct, frozen=True):
     def risk_level(self, now_s: float) -> int:
         """Return the node's place in the order of risks. 0 means that nothing speaks against it.
 
-        Each change is sent to the leader. A model's estimate therefore counts only through its
-        alarm, which makes the node suspect.
+        Each change of the level is sent to the leader, so the level must change rarely. A model's
+        estimate therefore counts only through its alarm, which makes the node suspect.
         """
         days = (now_s - self.history[-1].repaired_s) / DAY_S if self.history else math.inf
         risk = next((risk for limit, risk in RISK_AFTER_REPAIR.items() if days < limit), BASE_RISK)

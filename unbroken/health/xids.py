@@ -1,7 +1,8 @@
-"""Triage of NVIDIA Xid and SXid codes, based on the immediate actions in NVIDIA's Xid catalogue.
+"""Give NVIDIA's error codes a severity and a remedy, from the actions in NVIDIA's Xid catalogue.
 
-Most Xids in a real cluster come from crashing jobs. They are reported as events and leave the node
-healthy.
+An *Xid* is the number with which the driver logs a GPU error, and an *SXid* an NVSwitch error. Xid
+79 (the GPU fell off the bus) makes a node failing. Most Xids in a real cluster come from crashing
+jobs, such as 31 (illegal address). They are reported as events and leave the node healthy.
 """
 
 from __future__ import annotations

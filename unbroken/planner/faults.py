@@ -1,4 +1,9 @@
-"""Sequences of node faults: their statistics, spare pool sizes, and a synthetic fault process."""
+"""The node faults that the simulator replays or draws, and the spare nodes that they call for.
+
+`resample` fits a recorded `Trace` to a job, and `synthesize` draws faults from a scenario's rates.
+A *burst* takes several nodes at once, and a *relapse* is a fault within a day of a repair. The
+*pool* is the number of spares, and its *coverage* the share of the time for which they suffice.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +67,8 @@ class SparePool(Struct, frozen=True):
 class TraceSummary(Struct, frozen=True, kw_only=True):
     """Statistics of a trace.
 
-    Both pools are sized on its first half and scored on its second half.
+    Both spare pools are sized on its first half and scored on its second half. `fitted_pool` uses
+    the observed numbers of nodes down, and `binomial_pool` assumes that nodes fail independently.
     """
 
     faults: int
@@ -151,6 +157,7 @@ def resample(trace: Trace, nodes: int, rng: np.random.Generator) -> list[Fault]:
     faults: list[Fault] = []
     for copy in range(math.ceil(copies)):
         draws: dict[str, float] = defaultdict(rng.random)
+        # Each node draws once. For 2.5 copies, the first two keep all nodes and the third half.
         kept = [fault for fault in recorded if draws[fault.node] < copies - copy]
         if copy == 0:
             faults += kept
@@ -217,7 +224,7 @@ def job_down_shares(scenario: Scenario) -> NDArray[np.float64]:
     has_repairs = scenario.repair_s > 0 or scenario.switch_share * scenario.switch_repair_s > 0
     if not scenario.node_faults_per_s or not has_repairs:
         return np.ones(1)
-    # For 30 jobs, if that is not too slow.
+    # Draw the faults of 30 jobs, within limits that keep this fast.
     enough_faults = np.clip(30 * scenario.node_faults_per_s * scenario.wall_s, 20_000, 100_000)
     span_s = float(enough_faults) / scenario.node_faults_per_s
     faults = [

@@ -1,4 +1,7 @@
-"""Closed forms for independent failures at a constant rate."""
+"""The planner's closed formulas, which assume independent failures at a constant rate.
+
+The ETTR (effective training time ratio) is the share of the wall time spent on steps that are kept.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Expand the lists in which Slurm, pdsh and shells name several nodes."""
+"""Expand lists of nodes as Slurm, pdsh and shells write them, for the tables of `outages.py`."""
 
 from __future__ import annotations
 

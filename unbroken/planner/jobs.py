@@ -1,5 +1,8 @@
 """Rank waiting jobs by value and deadline, and give the safest nodes to the jobs that lose most in
 an outage.
+
+`unbroken plan` calls `place_jobs` for a table of jobs. The result has an `scontrol` command for
+each job, which is not run.
 """
 
 from __future__ import annotations
@@ -115,7 +118,7 @@ def read_risks(path: str) -> dict[str, float]:
 
 def _unique(row: Row, column: str, seen: Mapping[str, object]) -> str:
     name = row.get(column, str)
-    # A spreadsheet took the id for a quantity.
+    # A spreadsheet may format the job id 12345 as "12,345" or "12345.00".
     if re.fullmatch(r"(\d{1,3}([,.\s]\d{3})+|\d+)([.,]00?)?", name) and column == "job":
         name = re.sub(r"[.,]00?$|\D", "", name)
     if name in seen or not name.isprintable():
@@ -144,6 +147,7 @@ def place_jobs(
         (job for job in jobs if job.nodes <= capacity),
         key=lambda job: (_is_late(job, 0), -job.density, job.name),
     )
+    # `starts` keeps the jobs in the order in which they start.
     starts, promoted = _start_times(order, capacity), set()
     for job in sorted(order, key=lambda job: -job.deadline_s):
         if _is_late(job, starts[job]):

@@ -1,5 +1,7 @@
 """Read a table with one row per outage, such as `sacctmgr --parsable2 show event` writes, and tell
 faults from planned maintenance.
+
+`traces.py` calls `read_outages` for a file of `unbroken simulate --trace` in no other known format.
 """
 
 from __future__ import annotations

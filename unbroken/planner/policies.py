@@ -1,6 +1,7 @@
 """What each recovery policy pays for a snapshot and for a failure.
 
-The cost model and the simulator share these figures.
+`policy_for` turns a name in `POLICIES` and a `Scenario` into times. The cost model
+(`strategies.py`) and the simulator share these figures.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ _REPLICATED_INTERVAL_S = 600.0
 whole job.
 """
 _MAX_INTERVAL_S, _MIN_INTERVAL_STALLS = HOUR_S, 10
-"""Small jobs fail so rarely that the optimum is many hours.
+"""The best interval is capped at an hour, or at 10 stalls if that is longer.
 
-But they are also preempted, cancelled and run out of time.
+Small jobs fail so rarely that the optimum is many hours. But they are also preempted, cancelled and
+run out of time.
 """
 
 
@@ -44,7 +46,7 @@ class Policy(Struct, frozen=True, kw_only=True):
     Attributes:
         interval_s, stall_s: The training time between checkpoints, and the wait for each.
         snapshot_s: The training time between snapshots of any kind.
-        delays: The waits for all of them, and whatever else slows a healthy job down, by cause.
+        delays: The waits for all snapshots, and whatever else slows a healthy job down, by cause.
             Each is a multiple of the training time.
         rescue_share: The share of failures that cost only the step in progress.
     """
@@ -91,7 +93,8 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
         else best_interval_s(scenario.failures_per_s, stall_s)
     )
     best_s = min(best_s, max(_MAX_INTERVAL_S, _MIN_INTERVAL_STALLS * stall_s))
-    # The baseline would never checkpoint as often as a run that does so in the background.
+    # "full" ignores a measured interval. With blocking checkpoints, nobody would save as often as
+    # a run that saves in the background.
     if scenario.interval_s and not (blocks and scenario.has_measured_interval):
         steps = math.floor(scenario.interval_s / scenario.step_s + 1e-9)
     else:

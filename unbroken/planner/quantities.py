@@ -1,4 +1,4 @@
-"""Numbers, money and durations as people write and read them."""
+"""Parse and format numbers, money and durations as people write them: "70B", "$2.50", "3.5 h"."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Notice inputs that are within their limits and yet unlikely to be what the user meant."""
+"""Warn about inputs of `unbroken plan` and `simulate` that are valid but probably not meant.
+
+An example is `--params 70` for a model of 70B parameters.
+"""
 
 from __future__ import annotations
 

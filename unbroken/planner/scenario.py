@@ -1,5 +1,7 @@
-"""The inputs of the cost model and the simulator, with their limits and the source of
-each value.
+"""The inputs of the cost model and the simulator, with their limits and the source of each value.
+
+A user gives a few, such as `--gpus` and `--params`. `build_scenario` takes the others from a
+measured run, from published figures or from assumptions, and `--explain` lists them all.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ _PUBLISHED_GPUS = (2048, 4096, 8192, 16384)
 _PUBLISHED_S = {"restart_s": (46, 51, 54, 65), "requeue_s": (454, 545, 635, 768)}
 _SHARD_BYTES = 4e9
 _RESCUED_FROM_REPLICAS = 0.9
-"""Assumes that a tenth of a step is spent in the update.
+"""The default `rescue_share` with replicas. It assumes that a tenth of a step is the update.
 
-Shards without a replica die with their node.
+Without replicas the share is 0, because a shard is lost with its node.
 """
 _PCIE_BYTES_PER_S = 55.6e9
 _NIC_BYTES_PER_S = 50e9
@@ -263,6 +265,7 @@ def build_scenario(
         raise ValueError(f"replicas={job.replicas}: give at most the number of GPUs ({job.gpus})")
 
     state_bytes = values.setdefault("state_bytes", 14 * job.params)
+    # A replica takes the smallest power of two of nodes that leaves at most 4 GB on each GPU.
     replica_nodes = 2 ** max(
         0, math.ceil(math.log2(state_bytes / _SHARD_BYTES / job.gpus_per_node))
     )
@@ -288,9 +291,9 @@ def build_scenario(
 
 
 def _storage_bytes_per_s(job: Scenario) -> float:
-    """Large clusters have faster storage.
+    """Return the default bandwidth of the storage, which grows with the cluster.
 
-    Without that, the baseline would be worse than what Llama 3 achieved.
+    With a fixed bandwidth, blocking checkpoints would do worse than they did for Llama 3.
     """
     in_proportion = _LLAMA3_STORAGE_BYTES_PER_S * min(1.0, job.gpus / _LLAMA3_GPUS)
     return min(max(job.storage_bytes_per_s, in_proportion), job.nodes * _NODE_STORAGE_BYTES_PER_S)

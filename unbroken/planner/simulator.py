@@ -1,8 +1,8 @@
-"""A discrete-event simulation of one job under faults.
+"""A discrete-event simulation of one job under faults, for `unbroken simulate` and `--steer`.
 
 Faults are drawn or replayed first, so that all policies meet the same ones for a seed. The job then
 jumps from event to event and accounts for the steps between them arithmetically: the cost depends
-on the number of faults, not on GPUs or steps.
+on the number of faults, not on GPUs or steps. A *replication* is one such pass through the job.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ class Simulation(Struct, frozen=True, kw_only=True):
 def simulated_part(scenario: Scenario, replications: int, trace: Trace | None) -> Scenario:
     """Return the scenario, or its first days if those have `MAX_CRASHES` crashes.
 
-    A short test with a kill measures thousands a day. They need no repair, so all days are alike.
+    A short test run with one kill measures thousands of crashes a day. A crash loses no node and
+    needs no repair, so all days are alike.
     """
     crashes = scenario.crashes_per_day * scenario.days * replications
     if trace is not None or crashes <= MAX_CRASHES:
@@ -160,7 +161,7 @@ class Job:
     def __init__(
         self, scenario: Scenario, policy: Policy, spares: int, rng: np.random.Generator
     ) -> None:
-        # Earlier work is no gain, but a failure can lose it.
+        # Unsaved work from before the simulation is no gain, but a failure can lose it.
         self.productive_s = -scenario.unsaved_s
         self.lost_s: dict[str, float] = defaultdict(float)
         self.failures = 0
@@ -257,12 +258,14 @@ class Job:
 
     def _fail(self, nodes: int) -> None:
         scenario, policy = self._scenario, self._policy
+        # A random factor with mean 1, by which this recovery is slower or faster than usual.
         luck = self._rng.lognormal(-(scenario.recovery_sigma**2) / 2, scenario.recovery_sigma)
         restart_s = luck * (policy.replace_s if nodes else policy.restart_s)
         lost_nodes = max(nodes, -self._free_nodes) if nodes else 0
         in_memory = self._rng.random() >= memory_loss_probability(
             scenario.nodes, lost_nodes, max(2, scenario.replicas)
         )
+        # The number of replicas that this failure takes out.
         hit = max(1, math.ceil(nodes * scenario.replicas / scenario.nodes))
         absent = self._absent_replicas() + (hit if self._free_nodes >= 0 else 0)
         if policy.continues and in_memory and absent < scenario.replicas:

@@ -1,4 +1,7 @@
-"""Weigh spare nodes against the time that a job waits for repairs."""
+"""Choose the number of spare nodes (the *pool*) for `unbroken plan`.
+
+A spare's GPUs are idle, but without a spare the job's GPUs are idle until a node is repaired.
+"""
 
 from __future__ import annotations
 
@@ -46,4 +49,6 @@ def waiting_shares(
         )
     else:
         stopped = np.minimum(1.0, short)
+    # With p spares and p + k nodes down, the job lacks k nodes. Element p is therefore the sum over
+    # k of shares[p + k] * stopped[k].
     return np.correlate(shares, stopped, "full")[len(shares) - 1 :].clip(0, 1)

@@ -1,4 +1,9 @@
-"""The decision behind `--steer`. It is a pure function of what the run has observed."""
+"""The decision behind `--steer`, which adapts a running job to its failures and its nodes' health.
+
+`decide` chooses the snapshot interval. For a node at risk, it also asks for a snapshot now and for
+more checks against silent corruption (the `verify` share, or *budget*). After uncorrected memory
+errors it asks for a rollback. It is a pure function, which `health/job/advisor.py` calls.
+"""
 
 from __future__ import annotations
 

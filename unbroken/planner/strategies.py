@@ -1,4 +1,8 @@
-"""Compare the recovery policies with the closed-form model, and recommend one."""
+"""Compare the recovery policies with the closed-form model, and recommend one, for `unbroken plan`.
+
+A `Strategy` is a policy with its best interval, its number of spares and its cost. `ettr` is the
+share of the wall time spent on steps that are kept.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +99,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     """The strategies that fit the job, and the cheapest one that any script can use.
 
     Attributes:
-        spares: Those of the recommended strategy.
+        spares: The number of spare nodes in the recommended strategy.
         command: Starts a script that uses `follow`, a callback or `Run`.
         attach_command: Starts an unchanged command with the same settings.
         cost_without_spares: The recommended strategy's cost if the job waits for every repair.
@@ -135,7 +139,7 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
         name: _forecast(scenario, policy_for(name, scenario), shares, price.amount)
         for name in names
     }
-    # The others are the baseline, or need Run.
+    # "full" is only the baseline, and "async" and "shadow" need `unbroken.Run`.
     best = min(strategies["barrier"], strategies["incremental"], key=lambda one: one.cost)
     without_spares = _forecast(
         replace(scenario, spares=0), policy_for(best.name, scenario), shares, price.amount
@@ -227,7 +231,7 @@ def _forecast(
     ettr *= 1 - waiting
 
     is_full = policy.name == "full"
-    # A delta keeps its bases.
+    # An incremental checkpoint needs the earlier ones of its chain, on average half a chain.
     stored = KEEP_NEWEST if is_full else 1 + scenario.delta_ratio * (KEEP_NEWEST - 1 + _CHAIN / 2)
     peer_copies = 2 if scenario.replicas == 1 and scenario.nodes > 1 else 1
     memory_bytes = (
@@ -267,7 +271,7 @@ def _command(
     ]
     words.append(f"unbroken run --nproc-per-node {scenario.gpus_per_node}")
     if scenario.nodes > 1:
-        # Further launchers are spares.
+        # With --nnodes N:N, any further launchers become spares.
         size = (
             scenario.nodes
             if strategy.name == "incremental"

@@ -1,5 +1,6 @@
-"""Read tables as people and spreadsheets save them: any common delimiter, title rows, local dates
-and numbers.
+"""Read the planner's tables of jobs, risks and outages, as people and spreadsheets save them.
+
+They may have any common delimiter, title rows, and local dates and numbers.
 """
 
 from __future__ import annotations

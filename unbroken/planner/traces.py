@@ -1,5 +1,7 @@
-"""Read fault traces: CSV, Slurm node events, InfiniteHBD, and the spot traces of Bamboo and
-SkyPilot.
+"""Read the recorded node faults that `unbroken simulate --trace` replays.
+
+The formats are a CSV table or Slurm's node events (`outages.py`), the published InfiniteHBD trace,
+and the spot instance traces of Bamboo and SkyPilot.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The decision behind `lose_at_most="auto"`, and behind the default interval."""
+"""Choose the checkpoint interval of a running job from its measured costs and failures.
+
+`training/session/interval_tuner.py` calls `retune` under `lose_at_most="auto"`, and
+`paced_interval_s` if the option is not set. A *stall* is the training's wait for one snapshot.
+"""
 
 from __future__ import annotations
 

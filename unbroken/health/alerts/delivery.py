@@ -1,4 +1,7 @@
-"""Make one attempt to deliver alerts, and judge the answer."""
+"""Make one attempt to deliver alerts, and tell from the answer whether a retry can help.
+
+`outbox.py` calls `deliver` and schedules the retries. `unbroken doctor` calls it for a test alert.
+"""
 
 from __future__ import annotations
 

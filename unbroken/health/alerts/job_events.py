@@ -1,4 +1,7 @@
-"""The form of the alerts about a job's course, and those about its recoveries and its copy."""
+"""Build the alerts about events of a job, such as a recovery or a failure of its `copy_to` copy.
+
+An alert about an event has the key `event`, such as "recovered". An alert about a problem has none.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from unbroken.health.alerts.delivery import Destination
 from unbroken.health.alerts.outbox import notify
 
 RECOVERY_GAP_S = 900.0
-"""After a recovery has been told, those of this long a time share one alert."""
+"""The shortest time between two alerts about recoveries. Restarts in between share one alert."""
 
 
 def event_alert(event: str, text: str, run: str | None, clock: Clock) -> dict[str, Any]:
@@ -32,7 +35,7 @@ def event_alert(event: str, text: str, run: str | None, clock: Clock) -> dict[st
 
 
 def copy_alert(news: CopyFailure, run: str | None, clock: Clock) -> dict[str, Any]:
-    """Return the alert about a failure of the copy, which is a problem, or about its end."""
+    """Return the alert that the `copy_to` copy has failed (a problem) or works again (an event)."""
     alert = event_alert("copy_recovered", str(news), run, clock) | {"copy_failure": asdict(news)}
     if not news.is_over:
         del alert["event"]
@@ -41,9 +44,10 @@ def copy_alert(news: CopyFailure, run: str | None, clock: Clock) -> dict[str, An
 
 
 class RecoveryAlerts:
-    """Tells of restarts once training runs again. A job that fails again at once has not recovered.
+    """Sends "Recovered after 2 restarts" once training runs again.
 
-    The launcher calls `restarted` after each failure, and `resumed` while `is_due`.
+    The launcher calls `restarted` after each failure. It calls `resumed` if `is_due` and training
+    runs, so a job that fails again at once sends no alert.
     """
 
     def __init__(self, destination: Destination | None, clock: Clock) -> None:

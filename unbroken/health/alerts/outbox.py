@@ -44,8 +44,8 @@ class Outbox:
         self._gap_s = CHAT_GAP_S if self._is_chat else 0.0
         self._pauses_s: tuple[float, ...] = RETRY_PAUSES_S
         self._num_failures = 0
-        self._allowed_s = 0.0  # by the receiver's limits
-        self._due_s = 0.0  # by our own pauses
+        self._allowed_s = 0.0  # the earliest time at which the receiver accepts the next message
+        self._due_s = 0.0  # the end of our own pause, which `close` cuts short
 
     def put(self, alert: dict[str, Any]) -> None:
         """Queue an alert, and return at once."""

@@ -1,4 +1,7 @@
-"""The chat services: how to recognise each, write a message for it and read its answer."""
+"""The chat services: how to recognise each, write a message for it and read its answer.
+
+`delivery.py` calls `resolve` with the URL in `health_notify`, and posts what the `Service` builds.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 from unbroken.core.log import terminal_safe
 
 MAX_TEXT_BYTES = 1900
-"""One size fits all. The lowest limits are Discord's 2,000 characters and WeCom's 2,048 bytes."""
+"""One limit for all services. Discord allows 2,000 characters, and WeCom 2,048 bytes."""
 
 KEYWORD = "unbroken"
 """Begins each message, for the bots that accept only messages with a keyword."""

@@ -1,4 +1,7 @@
-"""Read NVIDIA GPUs through NVML."""
+"""Read NVIDIA GPUs through NVML, the driver's monitoring library.
+
+`sampler.py` calls an `NvmlReader` for each sample. `QUERIES` has the NVML call for each indicator.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,7 @@ def _link_errors(gpu: Any, per_link: Sequence[int], totals: Sequence[int]) -> in
         return _field(gpu, *totals)
     for field_id in per_link:
         fields = nvml.nvmlDeviceGetFieldValues(gpu, [(field_id, link) for link in links])
-        # An inactive link has none.
+        # An inactive link has no counter.
         if counts := [_value(field) for field in fields if field.nvmlReturn == nvml.NVML_SUCCESS]:
             return sum(counts)
     return _field(gpu, *totals)
@@ -155,9 +158,9 @@ QUERIES: dict[str, Callable[[Any], float]] = {
 
 
 class XidListener:
-    """Receives Xids from NVML, which needs no privileges.
+    """Receives Xids, the driver's numbered errors, where the kernel log is not readable.
 
-    It reports those of the last `since_s` seconds.
+    NVML's events need no privileges. `events` returns the Xids of the last `since_s` seconds.
     """
 
     def __init__(self, since_s: float, clock: Clock) -> None:
@@ -276,6 +279,6 @@ def _read_fabric(gpu: Any, device: Device) -> None:
         return
     is_completed = info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED
     device.put("fabric_pending", not is_completed)
-    # Until then, the status means nothing.
+    # The status means nothing until the state is "completed".
     device.put("fabric_failed", is_completed and info.status != nvml.NVML_SUCCESS)
     device.put_fabric_health(getattr(info, "healthMask", 0))

@@ -1,4 +1,7 @@
-"""Remember events for a while. Their sources report each only once."""
+"""Remember hardware errors, so that later samples of the node still show them.
+
+The kernel log and NVML report each error only once.
+"""
 
 from __future__ import annotations
 

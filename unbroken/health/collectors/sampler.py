@@ -1,5 +1,7 @@
-"""Run all collectors concurrently, so that one that hangs or crashes costs only its
-own readings.
+"""Take one sample of this node from all its sources, such as NVML, smartctl and the kernel log.
+
+`unbroken health` and the launcher's monitor call `node_collectors` once, and `collect` for each
+sample. The collectors run concurrently, so one that hangs or crashes loses only its own readings.
 """
 
 from __future__ import annotations
@@ -66,12 +68,14 @@ class Collector:
         try:
             sample = self._read()
         except Exception as error:  # noqa: BLE001
-            # - reported in the sample; the other sources must still be read.
+            # The sample reports the error, and the other sources are still read.
             self._sample = self._failure(error)
             return
         present = {device.key: device.id for device in sample.devices}
         for key, name in self._seen.items():
             if key not in present:
+                # When gpu2 vanishes, the next GPU may take its name. The event must not blame that
+                # GPU.
                 is_renumbered = name in present.values()
                 sample.events.append(
                     device_lost(key if is_renumbered else name, f"{key} vanished from {self._name}")

@@ -34,7 +34,7 @@ def run(command: Sequence[str], timeout_s: float, stdin: bytes = b"") -> tuple[i
     if shutil.which(command[0]) is None:
         raise FileNotFoundError("not installed")
     deadline, output = time.monotonic() + timeout_s, bytearray()
-    # A pipe would block if the command does not read.
+    # The input is a memory file, because writing to a pipe blocks if the command does not read.
     with open(memory_file("stdin", len(stdin), fill=False), "rb") as source:
         os.pwrite(source.fileno(), stdin, 0)
         process = subprocess.Popen(
@@ -47,7 +47,7 @@ def run(command: Sequence[str], timeout_s: float, stdin: bytes = b"") -> tuple[i
         )
     with process:
         assert process.stdout is not None
-        # Ctrl-C does not reach another session.
+        # The command has its own session, which Ctrl-C does not reach, so kill it at our exit.
         kill = atexit.register(partial(kill_group, process.pid))
         try:
             while (left := deadline - time.monotonic()) > 0 and wait_any(

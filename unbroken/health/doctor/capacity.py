@@ -1,4 +1,4 @@
-"""Measure the memory and disk space available to a run."""
+"""Measure the memory and disk space available to a run, at its start and for `unbroken doctor`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from unbroken.health.doctor.requirements import Needs, judge_disk, judge_memory
 
 
 class Capacity(Struct, frozen=True, kw_only=True):
-    """`held_bytes`: slots that exist already, from the agent.
+    """The available memory of this host, and the free disk space at a run folder.
 
-    `stored_bytes`: packs in the folder.
+    `held_bytes` is the memory of snapshot slots that exist already, and `stored_bytes` the size of
+    the folder's pack files. The run can use both again.
     """
 
     available_bytes: int

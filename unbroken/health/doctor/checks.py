@@ -1,4 +1,8 @@
-"""Pure checks that turn a measurement of the host into a finding with a remedy."""
+"""The checks of `unbroken doctor`, as pure functions from a measurement to a finding.
+
+`examine.py` passes each the result of a probe. For example, `open_files(512)` returns a warning
+whose remedy is to raise `ulimit -n`.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ def python(version: tuple[int, ...], system: str) -> Finding:
 
 
 def packages(versions: Mapping[str, str | None], has_jax: bool = False) -> Finding:
-    """Installed packages, None if one is missing."""
+    """Check the installed packages. The version of a missing one is None."""
     seen = ", ".join(f"{name} {version or 'missing'}" for name, version in versions.items())
     missing = [name for name, version in versions.items() if version is None]
     if missing == ["torch"] and has_jax:
@@ -131,7 +135,7 @@ def memory(total_bytes: int, available_bytes: int, limit_bytes: int | None) -> F
 
 
 def shared_memory(total_bytes: int | None, free_bytes: int) -> Finding:
-    """/dev/shm. Snapshots do not use it; loader workers do."""
+    """Check the size of /dev/shm, which DataLoader workers use. Snapshots do not."""
     if total_bytes is None:
         return judged(
             "/dev/shm",
@@ -160,7 +164,7 @@ def memory_files(error: str) -> Finding:
 
 
 def open_files(soft: int | None) -> Finding:
-    """ulimit -n; None: no limit."""
+    """Check `ulimit -n`. Here and in the checks below, a limit of None means unlimited."""
     seen = "no limit" if soft is None else f"at most {soft}"
     few = soft is not None and soft < GOOD_OPEN_FILES
     remedy = f"ulimit -n {4 * GOOD_OPEN_FILES} before the start"
@@ -173,7 +177,7 @@ def open_files(soft: int | None) -> Finding:
 
 
 def file_size(limit_bytes: int | None) -> Finding:
-    """ulimit -f; None: no limit. A pack has up to PACK_BYTES, a journal grows."""
+    """Check `ulimit -f`. A pack file has up to `PACK_BYTES`, and a journal keeps growing."""
     if limit_bytes is None:
         return judged("file size", "no limit")
     seen = f"at most {size(limit_bytes)} per file"
@@ -184,7 +188,7 @@ def file_size(limit_bytes: int | None) -> Finding:
 
 
 def address_space(limit_bytes: int | None) -> Finding:
-    """ulimit -v; None: no limit."""
+    """Check `ulimit -v`."""
     remedy = "ulimit -v unlimited: torch maps far more than it uses"
     return judged(
         "address space",
@@ -194,7 +198,7 @@ def address_space(limit_bytes: int | None) -> Finding:
 
 
 def locked_memory(limit_bytes: int | None, fabrics: Sequence[str]) -> Finding:
-    """ulimit -l; None: no limit. Only remote direct memory access needs it."""
+    """Check `ulimit -l`. It matters only if the host has RDMA devices, which `fabrics` names."""
     seen = ("no limit" if limit_bytes is None else f"at most {size(limit_bytes)}") + (
         f"; {', '.join(fabrics)}" if fabrics else ""
     )
@@ -205,7 +209,7 @@ def locked_memory(limit_bytes: int | None, fabrics: Sequence[str]) -> Finding:
 
 
 def processes(limit: int | None, container_free: int | None) -> Finding:
-    """ulimit -u, and what the container's limit leaves; None: no limit."""
+    """Check `ulimit -u`, and how many more processes the container allows."""
     lowest = min((number for number in (limit, container_free) if number is not None), default=None)
     seen = "no limit" if lowest is None else f"at most {lowest} processes and threads"
     remedy = (
@@ -218,7 +222,7 @@ def processes(limit: int | None, container_free: int | None) -> Finding:
 
 
 def core_dumps(soft_bytes: int | None, pattern: str) -> Finding:
-    """ulimit -c (None: no limit) and the kernel's core pattern."""
+    """Check `ulimit -c`. `pattern` is the kernel's setting for where it puts core dumps."""
     if soft_bytes == 0:
         return judged("core dumps", "off")
     seen = (
@@ -245,8 +249,9 @@ def signals(blocked: Sequence[str], ignored: Sequence[str]) -> Finding:
 
 
 def clock(year: int, newest_file_ahead_s: float) -> Finding:
-    """Wall clock; seconds by which a file written just now seems to lie in the future (negative: in
-    the past).
+    """Check this host's year, and that the folder's file server has the same time.
+
+    `newest_file_ahead_s` is the timestamp of a file that was just written, minus the local time.
     """
     seen = f"the year is {year}" + (
         f", the folder's clock differs by {newest_file_ahead_s:+.0f} s"
@@ -321,7 +326,7 @@ def host_name(name: str, addresses: Sequence[str], seconds: float) -> Finding:
 
 
 def runtime_folder(path: str, error: str) -> Finding:
-    """Where sockets and logs of agents lie."""
+    """Report the folder for the agents' sockets and logs, or why it cannot be used."""
     return judged(
         "runtime folder",
         error or path,
@@ -379,8 +384,9 @@ def disk_room(free_bytes: int, total_bytes: int, free_names: int | None) -> Find
 
 
 def disk_promises(link_error: str, sync_s: float, direct: bool, has_locks: bool = True) -> Finding:
-    """What the store relies on: link() as put-if-absent, fsync; O_DIRECT saves CPU time where it
-    works.
+    """Check what the store needs from a file system: link() as put-if-absent, fsync and locks.
+
+    `direct` tells whether O_DIRECT works, which only saves CPU time.
     """
     seen = (
         f"link {link_error or 'works'}, fsync takes {sync_s * 1000:.1f} ms, O_DIRECT "
@@ -429,7 +435,7 @@ def folder(kind: str, error: str) -> Finding:
 
 
 def writable(path: str, error: str) -> Finding:
-    """The folder cannot be written."""
+    """Report that the folder cannot be written."""
     return judged(
         "disk promises",
         f"{path} cannot be written: {error}",

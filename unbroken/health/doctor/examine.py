@@ -26,7 +26,7 @@ from unbroken.store.tiers.disk import DiskTier
 
 
 class Report(Struct, frozen=True, kw_only=True):
-    """`ok`: no problem was found; warnings do not count."""
+    """The result of `unbroken doctor`. `ok` means that no finding is a problem."""
 
     ok: bool
     directory: str | None
@@ -89,6 +89,7 @@ def _limits() -> list[Finding]:
 
 
 def _meeting(clock: Clock) -> list[Finding]:
+    """Check what local processes need to connect: loopback, host name and the sockets' folder."""
     began_s = clock.monotonic()
     own = probes.addresses(hostname())
     seconds = clock.monotonic() - began_s

@@ -1,4 +1,4 @@
-"""The result of one check."""
+"""The result of one check of `unbroken doctor`. Hardware faults use `health.records.Finding`."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ class Finding(Struct, frozen=True, kw_only=True):
 
 
 def judged(name: str, seen: str, *, problem: str = "", warning: str = "") -> Finding:
-    """Return a finding whose status is a problem if `problem` has a remedy, else a warning if
-    `warning` has one.
+    """Return a finding. `problem` and `warning` are remedies, and "" where they do not apply.
+
+    A problem takes precedence over a warning. With neither, the status is "ok".
     """
     return Finding(
         name=name,

@@ -1,4 +1,7 @@
-"""Test an object store's suitability, using temporary objects that are deleted afterwards."""
+"""Test for `unbroken doctor` whether a bucket is safe for checkpoints.
+
+The test writes temporary objects, and deletes them afterwards.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +94,7 @@ def _large(tier: Tier, path: str, clock: Clock) -> Finding:
         )
         is_whole = same and tier.size(path) == LARGE_BYTES
     finally:
-        with suppress(StoreError):  # what cannot be removed is said by the probe
+        with suppress(StoreError):  # `probe` reports a store that cannot delete
             tier.delete(path)
     seen = f"{size(LARGE_BYTES)} written at {size(LARGE_BYTES / seconds)}/s and read back"
     return judged(

@@ -1,4 +1,4 @@
-"""Measure the host: read limits and mounts, and try the operations that a run uses.
+"""Measure the host for `checks.py`: read limits and mounts, and try the operations of a run.
 
 Only temporary files are written. torch is imported only in a subprocess, to test the fork server.
 """
@@ -129,7 +129,7 @@ def shared_memory() -> tuple[int | None, int]:
 
 
 def try_memory_file() -> str:
-    """Make, seal and map a memory file as the agent does; what went wrong, or ""."""
+    """Make, seal and map a memory file as the agent does. Returns an error or ""."""
     try:
         fd = memory_file("unbroken-doctor", mmap.PAGESIZE)
     except OSError as error:
@@ -276,6 +276,7 @@ def _has_locks(fd: int) -> bool:
 
 
 def _link(path: str) -> str:
+    """Publish a file twice under one name. Return "" if only the second try is refused."""
     try:
         publish(path, f"{path}-link")
         with _opened(path, os.O_CREAT):  # it is gone if it was renamed

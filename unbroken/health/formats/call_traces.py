@@ -1,6 +1,7 @@
-"""Find the driver in which a task hangs or the kernel crashed.
+"""Find in a kernel log the device driver in which a task hangs or the kernel crashed.
 
-Only the call trace after the kernel's complaint names it.
+A line such as "blocked for more than 120 seconds" names no driver, but the call trace after it has
+frames that end in "[nvidia]". `kernel_log.py` passes every line to `CallTraces`.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ def parse_json(text: str) -> Sample:
 def _sample(results: list[tuple[str, str, str, str]]) -> Sample:
     """Turn (test, status, GPU numbers, warning) into events.
 
-    A result for the whole node counts unless one names the GPUs.
+    A result without GPU numbers blames the host, unless an equal result of that test names GPUs.
     """
     if all(status == "Skip" for _, status, _, _ in results):
         raise ValueError("no test has run")

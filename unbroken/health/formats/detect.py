@@ -1,6 +1,7 @@
-"""Recognize which tools wrote a saved file, and parse it.
+"""Recognize which tools wrote a file that is given to `unbroken health --from`, and parse it.
 
-One file may hold the output of several.
+A file may be a pasted terminal session, with `nvidia-smi`, `dmesg` and shell prompts. It is split
+into *reports*, each the output of one command, and their samples are merged.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ MAX_REPORTS = 256
 
 
 class Format(NamedTuple):
-    """A tool's output.
+    """How to recognize and parse one tool's output.
 
-    A line that matches `start` always begins a report, and one that matches `inside` unless it
-    continues one.
+    A line that matches `start` always begins a new report. A line that matches `inside` begins one
+    only if no report of this format is in progress.
     """
 
     name: str
@@ -194,7 +195,8 @@ def parse(text: str) -> Sample:
         except ValueError as error:
             errors[form.name] = str(error)
     sample = merge(samples, prefer_later=True)
-    # A damaged part must not hide a fault in another, nor pass for healthy.
+    # A damaged report must not hide a fault in another report, nor pass for healthy. The file is
+    # therefore refused unless the rest of it has findings.
     if errors and (len(parts) + bool(log.events) < 2 or not Predictor().assess(0, sample)):
         raise ValueError(next(iter(errors.values())))
     sample.unavailable |= errors | {
@@ -266,7 +268,7 @@ def _split_text(text: str) -> tuple[list[Part], Sample]:
         if _PROMPT.match(head):
             current = None
             continue
-        # The table may quote each message.
+        # A row of an Xid table may quote the kernel's message, and must not count as a log line.
         is_row = current is XID_TABLE and re.match(r"[^[]*[,;\t|].*NVRM", head)
         if not is_row:
             is_log_line, event = kernel_log.is_log_line(head), parser.parse_line(head)

@@ -1,5 +1,8 @@
 """Find hardware errors in dmesg, /dev/kmsg, syslog, journalctl and Fabric Manager output, and in
 the complaints of vendor tools.
+
+Pass the lines of one log to a `LogParser`. It classifies NVIDIA's error codes with `xids.py`, and
+other messages with `log_rules.py`.
 """
 
 from __future__ import annotations
@@ -99,6 +102,7 @@ class LogParser:
             event = self._classify(line)
         if event is not None and event.severity == "healthy" and "soft lockup" in line:
             event = self._lockups.parse_line(line, _seconds(line)) or event
+        # "ink " matches both "Link " and "link ".
         if event is None and "ink " in line:
             event = self._flaps.parse_line(line, _seconds(line))
         if event is None:

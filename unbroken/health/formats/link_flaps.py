@@ -1,6 +1,7 @@
 """Find network links that keep going down and up in a kernel log.
 
-One change is normal, as at boot or when a cable is moved.
+One change is normal, as at boot or when a cable is moved. `kernel_log.py` gets an event for a port
+that goes down three times within an hour.
 """
 
 from __future__ import annotations

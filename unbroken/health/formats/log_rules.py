@@ -1,6 +1,6 @@
-"""What the messages of drivers and vendor tools mean.
+"""The table with which `kernel_log.py` gives a log line its severity, summary and remedy.
 
-The wording follows each driver's source, old and new.
+The patterns follow the wording in each driver's source code, in old and new versions.
 
 A message is `failing` if the device has lost data or cannot be used, `suspect` if it may recover,
 and `healthy` if it is only listed.
@@ -30,7 +30,7 @@ from unbroken.health.remedies import (
 
 
 class Rule(NamedTuple):
-    """One meaning.
+    """The meaning of the log lines that match `pattern`.
 
     `pattern` may capture the `device`, and the number of `errors` that the hardware corrected
     (empty for one).
@@ -45,7 +45,7 @@ class Rule(NamedTuple):
 class Source(NamedTuple):
     """The rules for lines that contain `marker`.
 
-    The first match counts. `kind` is that of the events.
+    The first rule that matches counts. `kind` becomes the `Event.kind` of the result.
     """
 
     kind: str

@@ -100,7 +100,7 @@ STATES = {
 }
 """For each flag, the paths that decide it and their good values.
 
-Any other value is a fault, because drivers keep adding them.
+Any other value is a fault, because drivers keep adding new values.
 """
 
 
@@ -130,7 +130,7 @@ def parse_text(text: str) -> Sample:
     parents: list[tuple[int, str]] = []
     is_excerpt = not re.search(GPU_LINE, text, re.M)
     for line in filter(str.strip, text.expandtabs(4).splitlines()):
-        # As grep leaves it: a heading that repeats belongs to the next GPU.
+        # An excerpt from grep has no GPU lines. A heading that repeats then begins the next GPU.
         if is_excerpt and re.match(SECTION_LINE, line):
             parents = []
             if not gpus or _path(line) in gpus[-1]:

@@ -1,4 +1,4 @@
-"""Parse the BMC's event log, as `ipmitool sel list` and `sel elist` print it.
+"""Parse the event log of a server's management controller (BMC), from `ipmitool sel (e)list`.
 
 The log outlives reboots and repairs, so an entry is at most `suspect`.
 """
@@ -23,7 +23,7 @@ _REMEDY = (
 
 
 def parse(text: str) -> Sample:
-    """Return the faults that are still asserted."""
+    """Return the faults that no later "Deasserted" entry has cleared."""
     asserted: dict[tuple[str, str], list[Event]] = {}
     for line in text.split("\n"):
         if not re.match(ROW, line):

@@ -1,6 +1,7 @@
-"""The process that makes one steering decision: JSON in, JSON out.
+"""The child process that makes one decision for `--steer`, such as a shorter snapshot interval.
 
-Training never waits for it (I17).
+Rank 0 starts it from `training/steering.py`. It reads a `Request` as JSON, adds the nodes' health
+risks, and prints the `Decision` of `planner/steering.py`. Training never waits for it (I17).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from unbroken.store.tiers.choose import tier_at
 
 
 class Request(Struct, frozen=True, kw_only=True):
-    """`directory` is the run, and `local_directory` holds its health reports."""
+    """The process's input. `directory` is the run, and `local_directory` has its health reports."""
 
     directory: str
     local_directory: str

@@ -1,6 +1,8 @@
 """Decide when problems deserve an alert and a snapshot.
 
-The decision is pure; its history is stored, so restarts do not repeat alerts.
+Node 0's monitor calls `decide` with the problems of all nodes. A GPU that stays too hot gets one
+alert, not one per sample. `decide` is pure, and its caller stores the history, so restarts do not
+repeat alerts.
 """
 
 from __future__ import annotations

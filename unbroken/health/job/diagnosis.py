@@ -1,6 +1,7 @@
 """Compare the nodes of a job to find stragglers and bad links.
 
-These functions are pure, and their findings are at most `suspect`.
+Node 0's monitor passes in the reports of all nodes. A *straggler* is a rank whose steps take much
+longer than the median rank's. These functions are pure, and their findings are at most `suspect`.
 """
 
 from __future__ import annotations
@@ -124,6 +125,7 @@ def bad_links(reports: Sequence[NodeReport]) -> Iterator[Problem]:
 
 def poorly_connected(reports: Sequence[NodeReport]) -> set[str]:
     """Return the nodes that are to blame for degraded links, and have no better interface."""
+    # A report lists its best links first, so this keeps the best link from each peer.
     best = [
         replace(report, links=list({link.peer: link for link in reversed(report.links)}.values()))
         for report in reports
@@ -134,7 +136,7 @@ def poorly_connected(reports: Sequence[NodeReport]) -> set[str]:
 def good_rates(reports: Sequence[NodeReport]) -> dict[str, float]:
     """Return the upper quartile of the measured rates, by interface.
 
-    In a job of three, one bad node slows most links.
+    The median would not do: in a job of three nodes, one bad node slows most links.
     """
     rates = defaultdict(list)
     for link in (link for report in reports for link in report.links):

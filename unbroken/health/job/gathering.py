@@ -1,7 +1,10 @@
-"""Bring all reports to node 0 in two levels, so that no node reads more than a few hundred files.
+"""Bring the nodes' health reports to node 0, so that no node reads more than a few hundred files.
 
-The first node of each group of nodes joins the group's reports into one file. Node 0 reads these
-files, and the reports of its own group.
+Nodes form groups of 64. The first node of a group *relays*: it joins the group's reports into one
+file. Node 0 reads these files, and the reports of its own group.
+
+That happens once per sampling interval. A node whose findings have changed also writes a random
+token to its group's *news* file, so that the reports are read at once.
 """
 
 from __future__ import annotations
@@ -20,9 +23,10 @@ GROUP_NODES = 64
 
 
 class Gatherer:
-    """One node's part.
+    """Announces, relays or collects reports for the monitor of the node `index`.
 
-    `since_s` is as in `read_reports`. The methods that write raise OSError if that fails.
+    Reports that were written before `since_s`, on the file server's clock, are ignored. The methods
+    that write raise OSError if that fails.
     """
 
     def __init__(self, directory: Path, index: int, num_nodes: int) -> None:
@@ -75,7 +79,8 @@ class Gatherer:
     def others(self, since_s: float, newest_of: Collection[int] = ()) -> list[NodeReport]:
         """Return the reports of the other nodes.
 
-        Call on node 0. Those `newest_of` are read singly, since a group's file may be behind.
+        Call on node 0. The reports of the node indexes in `newest_of` are read from their own
+        files, since a group's file may be behind.
         """
         reports = read_reports(self._directory, self._group(0)[1:], since_s)
         for first in range(GROUP_NODES, self._num_nodes, GROUP_NODES):

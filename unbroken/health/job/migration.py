@@ -1,6 +1,7 @@
-"""Decide whether a node that is at risk is drained automatically.
+"""Decide whether to drain a suspect or failing node automatically, which moves the job off it.
 
-The decision is pure, and returns its reason.
+Node 0's monitor calls `decide_drain`, and writes the drain request. The decision is pure, and
+returns its reason.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from unbroken.health.verdicts import NodeVerdict
 DAY_S = 86400
 DAILY_NODES = 2
 DAILY_SHARE = 0.1
-"""A day's limit is the larger of the two."""
+"""The limit of automatic drains a day is `DAILY_NODES` or this share of the nodes, if more."""
 
 
 class Decision(NamedTuple):
@@ -42,7 +43,7 @@ def decide_drain(
         now_s: Unix time.
         drained_s: When nodes were drained automatically. None is drained twice in a day, so a
             user's undo stands.
-        verdicts: Those of the training nodes that are not drained already.
+        verdicts: The verdicts on the training nodes that are not drained already.
         num_nodes: The size of the job.
         has_spare: A spare without findings is waiting.
         confirm_s: How long a node must have been suspect.
@@ -57,6 +58,7 @@ def decide_drain(
         decision = Decision(
             first.node, f"it is {state}: {first.reasons[0].reason} ({first.reasons[0].device})"
         )
+        # In a job of two nodes, both together count as many.
         many = min(max(WIDESPREAD_NODES, WIDESPREAD_SHARE * num_nodes), max(2, num_nodes))
         if sum(verdict.state in alarming for verdict in verdicts) >= many:
             return decision._replace(

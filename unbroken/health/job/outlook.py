@@ -1,4 +1,7 @@
-"""Predict a job's size, batch and learning rate for the case that its nodes at risk leave."""
+"""Predict a job's size, batch and learning rate for the case that its nodes at risk leave.
+
+`unbroken status` shows the result, such as "without gpu-7: the job shrinks to 3 of 4 nodes".
+"""
 
 from __future__ import annotations
 

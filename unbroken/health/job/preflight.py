@@ -1,4 +1,7 @@
-"""Judge the results of `unbroken preflight`."""
+"""Judge the results of `unbroken preflight`, which tests a job's devices and links before training.
+
+`cluster/preflight.py` gathers the results of all nodes, and calls `judge_preflight`.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +76,7 @@ def judge_preflight(devices: list[DeviceResult], reports: Sequence[NodeReport]) 
                     ),
                 )
             )
+    # Report each peer that a node reaches over none of its links.
     for report in reports:
         for peer in {link.peer for link in report.links} - {
             link.peer for link in report.links if link.state != "unreachable"

@@ -1,4 +1,4 @@
-"""What the monitors of a job exchange through its directory.
+"""The records that the nodes' health monitors exchange as files in a shared directory.
 
 Each node writes a `NodeReport` and reads those of its two neighbours. Only node 0 gets them all
 (see `gathering`). It writes `Baseline` for the other nodes and `JobHealth` for `unbroken status`.
@@ -39,9 +39,10 @@ class RankTimes(Struct, frozen=True):
 
 
 class NodeReport(Struct, frozen=True):
-    """A node's own view. `index` is its position in the job.
+    """What one node's monitor has measured. `index` is the node's position in the job.
 
-    In a large job a node stores its `first_verdict` itself, which spares node 0 a file per node.
+    Node 0 stores the nodes' verdicts. In a large job a node stores its `first_verdict` itself,
+    which spares node 0 a file per node.
     """
 
     node: str
@@ -60,8 +61,10 @@ class NodeReport(Struct, frozen=True):
 
 
 class Baseline(Struct, frozen=True):
-    """The rate of good links by interface, and the first rank of each node that transfers should
-    avoid.
+    """What node 0 tells the other monitors about the network.
+
+    `bytes_per_s` is the rate of good links by interface. `avoided` has the first rank of each node
+    that transfers of snapshots should avoid.
     """
 
     bytes_per_s: dict[str, float] = {}
@@ -133,9 +136,9 @@ def read_health(run: str, lineage: str, now_s: float) -> JobHealth | None:
 
 
 def _with_silent(health: JobHealth, missing: dict[int, str]) -> JobHealth:
-    """Add the nodes that the launchers miss.
+    """Mark as silent the nodes that the launchers report as missing.
 
-    Node 0 notices that only after several intervals, and may itself be one of them.
+    Node 0's monitor notices a missing node only after several intervals, and may itself be missing.
     """
     unnoticed = {index: name for index, name in missing.items() if name in health.ranks}
     names = set(unnoticed.values())

@@ -1,6 +1,7 @@
 """Turn telemetry into one row of features per node and five minutes.
 
-No feature looks past the time of its row.
+These rows train and test the failure model. A feature is, for example, the highest temperature of
+a node's GPUs in the interval. No feature looks past the time of its row.
 """
 
 from __future__ import annotations

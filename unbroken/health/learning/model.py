@@ -1,4 +1,8 @@
-"""Gradient-boosted trees that estimate the probability that a node fails soon."""
+"""Gradient-boosted trees that estimate the probability that a node fails soon.
+
+`unbroken health train` calls `train` and `evaluate`. A monitor that is given the saved model
+applies it to each sample through a `RiskEstimator`.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,11 @@ TREE_OPTIONS = {
 
 
 class Model(msgspec.Struct, dict=True):
-    """A trained model, stored as JSON. `trees` is in LightGBM's text format."""
+    """A trained model, stored as JSON. `trees` is in LightGBM's text format.
+
+    It predicts a failure within `horizon_s`, and alarms from the probability `threshold` on.
+    `slope` and `intercept` calibrate the trees' log-odds.
+    """
 
     format: Literal[1]
     features: list[str]

@@ -1,4 +1,7 @@
-"""Score predictions as an operator experiences them: by alarm and by failure, not by row."""
+"""Score a failure model as an operator experiences it: by alarm and by failure, not by row.
+
+Six rows that warn of the same failure count as one alarm and one predicted failure.
+"""
 
 from __future__ import annotations
 

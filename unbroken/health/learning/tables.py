@@ -1,4 +1,8 @@
-"""Read telemetry and failure tables from CSV or Parquet."""
+"""Read the telemetry and failure tables of `unbroken health train`, from CSV or Parquet.
+
+A table comes from `health/recorder.py` or from the user's own monitoring. It may have passed
+through a spreadsheet, so title rows, decimal commas and local dates are accepted.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +124,7 @@ def _read_csv(path: Path) -> pd.DataFrame:
 def _without_thousands_points(body: str, separator: str) -> str:
     """Read 1.200 as 1200 if the table's other numbers have decimal commas.
 
-    A column of such cells alone does not show that.
+    This looks at the whole table, because a column of cells like 1.200 fits either decimal mark.
     """
     start, end = rf'(?m)(?<![^{separator}\n"])', rf'(?![^{separator}\n"])'
     quote = '"' if separator == "," else ""
@@ -132,7 +136,7 @@ def _without_thousands_points(body: str, separator: str) -> str:
 
 
 def _seconds(column: pd.Series, unit: TimeUnit | None) -> pd.Series:
-    # Each time is repeated for every device.
+    # Each time is repeated for every device, so only the distinct times are parsed.
     codes, distinct = pd.factorize(column, use_na_sentinel=False)
     text = pd.Series(distinct).astype(str).fillna("").str.strip()
     is_rounded = text.str.fullmatch(r"\d([.,]\d{1,5})?E\+(09|1\d)").to_numpy(bool)

@@ -1,4 +1,8 @@
-"""Convert a table's times to Unix seconds, in whichever form they were exported."""
+"""Convert the time column of a telemetry table to Unix seconds, for `tables.py`.
+
+A time may be a date, digits such as 20250301, a Unix time in any unit, or a *serial date*: a
+spreadsheet's count of days, in which 45717.5 is noon on 1 March 2025.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +57,7 @@ def _from_numbers(numbers: pd.Series, unit: TimeUnit | None) -> pd.Series:
     if numbers.empty:
         return numbers
     for digits, form in DIGIT_FORMATS.items():
+        # Digits such as 20250301 are a date if all of them begin with 20.
         if unit != "seconds" and (numbers // 10 ** (digits - 2) == 20).all():
             seconds = _parse(numbers.astype("int64").astype(str), form)
             if seconds.notna().all():
@@ -66,7 +71,7 @@ def _from_numbers(numbers: pd.Series, unit: TimeUnit | None) -> pd.Series:
         or not is_serial.any()
     ):
         return numbers
-    # As seconds, that would be several samples a second.
+    # Times less than 1 apart are taken as days. Seconds would mean several samples a second.
     is_dense = numbers.sort_values().diff().median() < 1
     if unit is None and not is_dense and not is_unix.any():
         raise AmbiguousTimes(

@@ -1,6 +1,7 @@
-"""Judge and rank links from their recent probes.
+"""Judge a network link as ok, lossy, slow or unreachable from its recent probes, and rank links.
 
-These functions are pure, and both have hysteresis.
+`prober.py` calls these pure functions. Both judging and ranking have hysteresis: a link becomes
+lossy at 2 % packet loss, and stays lossy until the loss is below 0.5 %.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ LinkState = Literal["ok", "lossy", "slow", "unreachable"]
 WINDOW = 4
 LOSSY_FROM, LOSSY_UNTIL = 0.02, 0.005
 SLOW_FROM, SLOW_UNTIL = 0.25, 0.5
-"""Shares of the reference rate."""
+"""A link becomes slow below the first share of good links' rate, and recovers at the second."""
 OVERTAKE_RATIO = 2.0
 
 T = TypeVar("T")

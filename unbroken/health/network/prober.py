@@ -1,7 +1,8 @@
 """Probe a node's two neighbours in the ring of nodes, and the node whose snapshots it copies, on
 each network that they share.
 
-The cost does not grow with the job.
+A node's health monitor calls `probe_next` repeatedly, and publishes `routes` for the agent. The
+cost does not grow with the job.
 """
 
 from __future__ import annotations
@@ -100,8 +101,8 @@ class Prober:
     def probe_next(self, job_rates: Mapping[str, float], source: int | None = None) -> None:
         """Probe one link.
 
-        Every other turn goes to the best link from `source`, whose snapshots are copied, or else
-        from any peer.
+        `source` is the index of the node whose snapshots this node copies. Every other turn goes to
+        the best link from it, or without a source to the best link from any peer.
         """
         self._turn += 1
         best = {key[0]: key for key in reversed(self._ranking)}
@@ -139,7 +140,8 @@ class Prober:
     def routes(self, avoided: frozenset[int]) -> Routes:
         """Return the advice for transfers.
 
-        `avoided` are the nodes that others found degraded; own measurements take precedence.
+        `avoided` has the first ranks of the nodes that node 0 advises against. This node's own
+        measurements take precedence in deciding which peers are degraded.
         """
         best = {
             self._peers[link.peer].first_rank: link

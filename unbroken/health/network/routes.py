@@ -1,6 +1,7 @@
-"""The monitor's advice for transfers between nodes.
+"""The health monitor's advice for transfers of snapshots: which addresses and peers to prefer.
 
-As in the agent, a node is identified by its lowest rank.
+The monitor writes `Routes` to a file, and the agent reads it before it copies or fetches a
+snapshot. As in the agent, a node is identified by its lowest rank.
 """
 
 from __future__ import annotations
@@ -51,14 +52,16 @@ class Routes(Struct, frozen=True):
         return self.addresses.get(peer, default)
 
     def routed(self, part: SnapshotPart, peer: int) -> SnapshotPart:
-        """Give a peer's part the address to try first, unless it has one on the interface that the
-        job has named.
+        """Add the peer's best address to `part`, the description of a snapshot that the peer holds.
+
+        If the job has named a network interface, `part` has an address on it already, and keeps
+        that.
         """
         return replace(part, faster_host=part.faster_host or self.address(peer, ""))
 
 
 class RecentRoutes:
-    """A node's routes for each peer copy, without a read from the shared folder at each step."""
+    """Caches a node's routes, so that a peer copy at each step does not read the shared folder."""
 
     def __init__(self, run: str, lineage: str, first_rank: int, clock: Clock) -> None:
         self._node = run, lineage, first_rank
