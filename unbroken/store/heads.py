@@ -49,7 +49,7 @@ class Head(Struct, frozen=True, kw_only=True):
 
 
 class Heads(Struct, frozen=True, kw_only=True):
-    """The stored record.
+    """The stored record of the branches on which a run has continued.
 
     It includes what the last launch has named, so that repeating its command does not go back
     again.
@@ -66,7 +66,7 @@ class Heads(Struct, frozen=True, kw_only=True):
 
 
 def read_heads(directory: str, copy_to: str | None = None) -> Heads | None:
-    """Return a run's record, or None if it has none.
+    """Return a run's record of its branches, or None if it has none.
 
     If the run folder is lost, the record comes from the copy.
     """
@@ -114,7 +114,7 @@ def holds_run(directory: str) -> bool:
 def find_head(directory: str, heads: Heads | None, name: str = paths.MAIN) -> Head:
     """Return the branch that a name stands for.
 
-    Its run may be yet to be created, or to be fetched from the copy.
+    The branch's folder may hold no run yet, because it has still to be created or downloaded.
     """
     if heads is None or not heads.branches:
         return Head(lineage=name)
@@ -131,7 +131,7 @@ def find_head(directory: str, heads: Heads | None, name: str = paths.MAIN) -> He
 def locate(directory: str, name: str = paths.MAIN) -> tuple[str, str]:
     """Return the folder and the lineage that a reader opens for a name.
 
-    Branches without a run do not count.
+    A branch whose folder holds no run yet is ignored.
     """
     heads = read_heads(directory) or Heads()
     created = tuple(head for head in heads.branches if holds_run(head.folder_in(directory)))

@@ -22,9 +22,9 @@ Paths are relative and '/'-separated; a file that matches no pattern exactly is 
     .launcher/<version>                                             what the job waits for, and the
                                                                     parts that it has left out
 
-A nonce has 2 hex digits that choose a pack's folder, 14 that identify the writing generation and 16
-that are unique. Names are therefore never reused, and garbage collection can tell an object's
-generation from its name.
+The <nonce> in a name has 2 hex digits that choose a pack's folder, 14 that identify the writing
+generation (the *origin*) and 16 that are unique. Names are therefore never reused, and garbage
+collection can tell an object's generation from its name.
 """
 
 from __future__ import annotations
@@ -183,7 +183,8 @@ def origin(nonce: str) -> str:
 def spread(nonce: str, node: int) -> str:
     """Return the nonce under which a node writes its packs.
 
-    Nodes take turns over the 256 folders, and node 0 has the generation's own.
+    This spreads the nodes over the 256 pack folders. If the generation's nonce begins with "fe",
+    nodes 0, 1 and 2 write to `packs/fe`, `packs/ff` and `packs/00`.
     """
     digits = nonce_hex(nonce)
     return f"{(int(digits[:2], 16) + node) % 256:02x}{digits[2:]}"

@@ -36,8 +36,8 @@ def cpu_threads() -> int:
 def rank_cores(num_ranks: int = 0) -> float:
     """Return one rank's share of its node's cores. `num_ranks` defaults to LOCAL_WORLD_SIZE.
 
-    A rank may be bound to its share already, so the launcher's cores are divided. A container,
-    Slurm or `taskset` may confine those too.
+    The rank may be pinned to its share already, so this divides the launcher's cores and not the
+    rank's. A container, Slurm or `taskset` may limit the launcher's cores too.
     """
     given = environment("LOCAL_WORLD_SIZE")
     num_ranks = num_ranks or (int(given) if given.isdecimal() else 0) or 1
@@ -57,12 +57,12 @@ def rank_threads() -> int:
 
 
 class Workers:
-    """Up to `num` threads with the caller's priority.
+    """A pool of up to `num` threads, which run at the caller's priority.
 
     Leaving the `with` block waits for the jobs that were not cancelled.
 
-    ThreadPoolExecutor takes no jobs once the main thread has ended, but a `Store` finishes its last
-    save after that.
+    This class exists because ThreadPoolExecutor takes no jobs once the main thread has ended, but a
+    `Store` finishes its last save after that.
     """
 
     def __init__(self, num: int, name: str) -> None:
@@ -130,7 +130,8 @@ def on_own_cores(
 ) -> list[T]:
     """Return `act(item)` for all items, in any order.
 
-    The large ones go to `rank_threads` threads, and only the caller iterates.
+    Large items run in `rank_threads` threads, which use this rank's share of the cores. Small items
+    run in the calling thread, and only that thread advances `items`.
     """
     small: list[T] = []
 

@@ -1,7 +1,12 @@
-"""One lineage of a run, with one writer and any number of readers. The log is the source of truth.
+"""Write, commit, read and delete the checkpoints of one lineage of a run.
+
+A lineage has one committing process and any number of readers. That process calls `open_generation`
+at each start. For each checkpoint, every node then calls `write`, and the committer calls
+`publish`. `collect` deletes old checkpoints. `store/__init__.py` has the terms.
 
 The write order is packs, manifest, journal, log entry (I1), and only the entry makes a checkpoint
-visible. A Repository is thread-safe. Call `refresh` to see entries added by other processes.
+visible. The log is the source of truth. A Repository is thread-safe. Call `refresh` to see entries
+added by other processes.
 """
 
 from __future__ import annotations
@@ -70,7 +75,7 @@ _MOST_BEFORE_FORMAT_7 = {"clip": 2, "interleave": 0, "units": 64}
 LIST_EVERY = 100
 """A generation's first collection lists the folder for leftovers.
 
-So does every hundredth, for what a frozen writer added later.
+So does every hundredth, because a suspended older writer may wake up and add files later.
 """
 
 _MANY = 8
@@ -85,7 +90,7 @@ def naming(root: str, lacking: str = "") -> Iterator[None]:
     try:
         yield
     except Damaged as error:
-        # An object's own name is enough: it stands in what `verify` and `repair` print.
+        # Other objects keep their relative path, which is what `verify` and `repair` print.
         if error.path != paths.RUN:
             raise
         remedy = f": {_RESTORE_FACTS}" if error.needs_remedy else ""
@@ -104,7 +109,7 @@ class _AlreadyCommitted(Exception):
 
 
 class Repository:
-    """A run's checkpoints on one tier."""
+    """The checkpoints of one lineage on one tier. Get one from `create` or `open`."""
 
     def __init__(self, tier: Tier, facts: RunFacts, log: Log, nonces: Nonces | None = None) -> None:
         self.tier = tier
@@ -116,8 +121,10 @@ class Repository:
         self._lock = threading.RLock()
         self._others = OtherLineages(tier, log.lineage)
         self._writing = ShareWriter(tier, nonces or SystemNonces(), self.holds, self._lock)
+        # The generation that this object has opened, and the newest one that its caller has seen.
         self._opened: int | None = None
         self._basis = newest_number(log.state)
+        # The commits that were condemned before the last commit here, and so may be deleted.
         self._out_of_grace: set[Key] = set()
         self._logged: LoggedValues | None = None
         self._last: Share | None = None
@@ -129,7 +136,7 @@ class Repository:
 
         Raises ForeignFolder, or Damaged if run.json is missing.
         """
-        # A listing walks the whole folder: only where there is no run has one to be made.
+        # A listing walks the whole folder, so look for run.json first.
         with suppress(FileNotFoundError, Permanent):
             tier.size(paths.RUN)
             return True
@@ -219,9 +226,9 @@ class Repository:
     def read_pieces(
         self, manifest: Manifest, wanted: Iterable[StoredPiece]
     ) -> Iterator[tuple[StoredPiece, Buffer]]:
-        """Pieces with their verified bytes, in the order of their chunks, each chunk read once.
+        """Yield pieces with their verified bytes, in the order of their chunks.
 
-        Memory: three chunks, two pieces.
+        Each chunk is read once. At most three chunks and two pieces are in memory.
         """
         return read_pieces(self.tier, manifest, wanted)
 
@@ -249,7 +256,8 @@ class Repository:
         Chunks of visible commits are reused. With `encoding`, new chunks are compressed or stored
         as deltas from the previous checkpoint, whose bytes come from `remembered` where possible.
         `partial` means that `logical` is only this node's part of the state. `fine` selects small
-        chunks and derives no pieces. For `pace`, see `Hold.pace`.
+        chunks, for readers on another mesh, and stores half-precision copies in full. `pace` is
+        called before each chunk is written, and may wait or raise.
 
         Raises:
             StoreError: Writing failed. The OS error is its cause.
@@ -259,7 +267,8 @@ class Repository:
         with self._lock:
             is_first = whose != self._last
             self._last = whose
-            # The committer checks the packs.
+            # If another process opened the generation, the commit checks the reused packs'
+            # sizes, so the cached sizes will do here, unless the share is being written again.
             later = is_first and self._opened is None and traits_of(self.tier).listed_sizes
             index = self._catalog.index(
                 self.log.state, self._condemned_elsewhere, node, is_looked_at_later=later
@@ -316,8 +325,9 @@ class Repository:
         )[1]
 
     def abandon(self, manifest: ManifestRef, packs: Iterable[str]) -> None:
-        """Collect an uncommitted manifest of another process after the next commit, with those of
-        its packs that nothing needs.
+        """Give up a share that another process wrote and that will not be committed.
+
+        After the next commit, garbage collection deletes its manifest and its unneeded packs.
         """
         with self._lock:
             if self.holds.of(manifest.path) is None:
@@ -326,8 +336,8 @@ class Repository:
     def derive(
         self, base: Manifest, changed: Sequence[Part], generation: Generation
     ) -> tuple[Manifest, ManifestRef]:
-        """Write another lineage's manifest `base` as an uncommitted share, storing only the
-        `changed` pieces.
+        """Write a new branch's first share: the parent's manifest `base`, with the `changed` pieces
+        replaced. Only those pieces are stored again, and the share is not committed.
 
         The caller must protect the referenced chunks from deletion.
         """
@@ -349,7 +359,7 @@ class Repository:
         writer: Writer,
         clock: Clock,
     ) -> CommitEntry:
-        """Publish manifests that this process holds, such as those of a new branch.
+        """Build and publish the commit of manifests that are loaded here, as for a new branch.
 
         Raises Damaged unless they form a consistent cut.
         """
@@ -512,7 +522,7 @@ class Repository:
         return []
 
     def unneeded_milestones(self, keep: Keep, archived: Container[Key]) -> list[Key]:
-        """Return the milestones that `withdraw` would take, if it were given `archived`."""
+        """Return the milestones in `archived` that `withdraw` would remove from the folder."""
         values = self._values(keep)
         with self._lock:
             state = without_milestones(self.log.state, archived)
@@ -523,11 +533,11 @@ class Repository:
         self, keep: Keep, *, writer: Writer, clock: Clock, archived: Container[Key] = ()
     ) -> Callable[[], Removal]:
         """Withdraw the checkpoints that no rule keeps, and return a function that chooses the files
-        to delete. Being a milestone keeps none that is `archived`.
+        to delete. Milestones in `archived`, which a copy has, count as ordinary checkpoints.
 
-        Call neither while another process writes a share for this one to commit. Raises Fenced
-        unless this object opened the newest generation. `keep.best` reads new journal lines, at
-        about 8 us per step.
+        Call neither this method nor that function while another process writes a share for this one
+        to commit. Raises Fenced unless this object opened the newest generation. `keep.best` reads
+        new journal lines, at about 8 us per step.
         """
         if keep.newest < 1:
             raise ValueError(f"Keep(newest={keep.newest}): at least one checkpoint must be kept")
@@ -545,8 +555,9 @@ class Repository:
         return lambda: self._plan_removal(collector)
 
     def verify(self, *others: str) -> VerifyReport:
-        """Recompute every digest and root of what is not condemned, of other lineages too, from the
-        stored bytes: reads it all once.
+        """Read this lineage and the lineages `others` once, and recompute every digest and root.
+
+        Condemned commits are skipped.
         """
         return verify(self.tier, self.lineage, *others)
 
@@ -564,9 +575,7 @@ class Repository:
             self.holds.deleted(objects)
 
     def _hand_over(self) -> None:
-        """Release the holds on what was written here, because another process commits or abandons
-        it.
-        """
+        """Stop protecting the files written here, which another process commits or abandons."""
         with self._lock:
             self.holds.let_go()
             self._catalog.forget_others({key_of(c) for c in self.log.state.commits})
@@ -638,8 +647,10 @@ class Repository:
 
 
 def _format_of(facts: RunFacts) -> int:
-    """Keep older versions out of a run that they would continue with other bits, or whose step
-    records they would misread.
+    """Return the format of run.json for a new run.
+
+    The newer format keeps older releases out of a run that they would continue with other bits, or
+    whose step records they would misread.
     """
     is_new = any(
         isinstance(value := facts.options.get(key), int) and value > most

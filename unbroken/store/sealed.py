@@ -1,10 +1,13 @@
-"""Sealed files: one JSON object whose body is covered by a checksum, so that a changed byte
-anywhere is found before use.
+"""Encode and verify sealed files, which are run.json, the manifests and the log entries.
+
+A sealed file is one JSON object with a checksum, so that a changed byte anywhere is found before
+use:
 
     {"magic":"unbroken/<kind>","format":1,"min_reader":1,"checksum":"<64 hex>","body":{...}}
 
 The envelope is the same in every format, and unknown fields are ignored. From format 5, the body
-may be compressed (`squeezed`), which shrinks a large manifest to a seventh, mostly digests.
+may be compressed (`squeeze`), which shrinks a large manifest to a seventh. What remains is mostly
+digests.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ FORMAT = 8
 """The newest format that this version reads."""
 
 EARLY_FORMAT = 8
-"""A commit from before its step's evaluation.
+"""Format of log entries with a commit from before its step's evaluation.
 
 An older version would resume from it without that evaluation.
 """
@@ -35,7 +38,7 @@ INDEXED_FORMAT = 7
 """Format of checkpoints with one manifest per node and an index."""
 
 DERIVED_FORMAT = 6
-"""Format of files with derived pieces."""
+"""Format of files in which half-precision copies refer to their float32 masters."""
 
 SQUEEZED_FORMAT = 5
 """Format of files with compressed tables."""
@@ -156,7 +159,7 @@ def unsqueezed(data: bytes, most_bytes: int) -> bytes:
 def check_format(number: int, min_reader: int, path: str) -> None:
     """Raise NewerFormat for a file that needs a newer version.
 
-    Both numbers must say so, so one corrupt digit cannot cause this.
+    Both `number` and `min_reader` must exceed FORMAT, so one corrupt digit cannot cause this.
     """
     if number > FORMAT and min_reader > FORMAT:
         raise NewerFormat(
@@ -166,9 +169,9 @@ def check_format(number: int, min_reader: int, path: str) -> None:
 
 
 def read_sealed(tier: Tier, path: str, kind: str, type: type[T]) -> tuple[T, bytes]:
-    """The body of a stored file, and the file's bytes.
+    """Return the verified body of a sealed file, and the file's bytes.
 
-    Raises FileNotFoundError, Damaged (unreadable counts) or NewerFormat.
+    Raises FileNotFoundError, NewerFormat, or Damaged if the file is corrupt or cannot be read.
     """
     raw = read_bounded(tier, path)
     return unseal(kind, raw, type, path), raw

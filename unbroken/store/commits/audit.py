@@ -1,5 +1,6 @@
-"""Verify a run: recompute every digest and root from the stored bytes, and report each damaged
-object.
+"""Verify a run for `unbroken verify` and `repair`, and report each damaged file.
+
+Every digest and state root is recomputed from the stored bytes.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def verify(tier: Tier, *lineages: str) -> VerifyReport:
 
 
 class CommitVerifier:
-    """Verifies single checkpoints of one place. The objects that they share are read once."""
+    """Verifies chosen checkpoints of one run or copy. Files that they share are read once."""
 
     def __init__(self, tier: Tier, lineage: str) -> None:
         self._read = _Read()
@@ -110,10 +111,11 @@ def _verify(tier: Tier, lineage: str, read: _Read) -> VerifyReport:
 
 
 class _Audit:
-    """The findings so far.
+    """The verification of one lineage, with its findings so far.
 
-    Those about a commit count only if it is still in the log, because it may be pruned during the
-    audit.
+    A finding about a commit counts only if that commit is still in the log at the end, because a
+    running job may prune it meanwhile. Findings about run.json, the log and the journals
+    (`_lasting`) do not depend on a commit.
     """
 
     def __init__(self, tier: Tier, lineage: str, read: _Read) -> None:
@@ -200,7 +202,7 @@ class _Audit:
             self.by_commit[key_of(commit)] = commit, found
 
     def result(self, now: LogState) -> list[tuple[str, str]]:
-        """Everything bad that is not condemned, sorted by path."""
+        """Return the sorted (path, problem) pairs, except those that the log `now` condemns."""
         condemned = {key_of(c) for c in now.condemned}
         bad = {
             path: reason

@@ -1,4 +1,8 @@
-"""Cache the chunk tables of known commits, so that a new checkpoint can reuse their chunks."""
+"""Cache the chunk tables of known commits, so that a new checkpoint can reuse their chunks.
+
+For example, frozen weights have the same chunks in every checkpoint. A write looks each chunk's
+digest up in an `Index`, and its manifest then refers to the pack that has the chunk already.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from unbroken.store.packs.index import pack_ends
 from unbroken.store.packs.manifests import load_manifest
 
 _WAITING = 4
-"""Manifests to cache that were written here and may be committed by another process."""
+"""How many manifests to cache that were written here, and that another process may commit."""
 
 
 class Known(NamedTuple):
@@ -40,11 +44,11 @@ class Seen:
 
 
 class Index:
-    """Chunks of visible commits by id, validated lazily so that a write that reuses nothing makes
-    no requests.
+    """The chunks that one write may reuse, by digest.
 
-    A chunk is unusable if a pack in its chain is truncated or condemned in another lineage. Costs
-    one size request per newly used pack and one read of the other lineages.
+    A chunk is unusable if a pack in its delta chain is truncated, or condemned in another lineage.
+    That is checked on first use, so a write that reuses nothing makes no requests. The check costs
+    one size request per pack and one read of the other lineages.
     """
 
     def __init__(
@@ -78,7 +82,10 @@ class Index:
 
 
 class Catalog:
-    """Chunk tables by commit and manifest. About 300 bytes per chunk and kept commit."""
+    """A cache of the chunks and packs that each commit uses, for writes and garbage collection.
+
+    Takes about 300 bytes per chunk and kept commit.
+    """
 
     def __init__(self, tier: Tier) -> None:
         self._tier = tier
@@ -99,18 +106,18 @@ class Catalog:
         Only the last few are kept.
         """
         self._written[path] = locate(manifest.chunks)
-        for chunk in manifest.chunks:  # durable and whole, else there would be no manifest
+        for chunk in manifest.chunks:  # a manifest is written only after its packs are durable
             self._seen.sizes[chunk.pack] = max(self._seen.sizes.get(chunk.pack, -1), _end(chunk))
         while len(self._written) > _WAITING:
             del self._written[next(iter(self._written))]
 
     def forget_others(self, keys: Collection[Key]) -> None:
-        """Drop the cached tables of all other commits."""
+        """Drop the cached tables of all commits except `keys`."""
         self._tables = {key: tables for key, tables in self._tables.items() if key in keys}
         self._packs = {name: packs for name, packs in self._packs.items() if name[0] in keys}
 
     def chunks(self, commit: CommitEntry) -> tuple[Located, ...]:
-        """All chunks of a commit, bases too. Raises Damaged when one of its manifests is."""
+        """Return a commit's chunks, including delta bases. Raises Damaged for a bad manifest."""
         return tuple(chunk for ref in commit.manifests for chunk in self._table(commit, ref))
 
     def packs(self, commit: CommitEntry) -> set[str]:

@@ -1,9 +1,11 @@
-"""Garbage collection, in the reverse of write order (I2): a prune entry, then manifests, then
-packs.
+"""Garbage collection: delete the checkpoints that no retention rule keeps, and leftover files.
+
+It reverses the order of a write (I2). A prune entry in the log *withdraws* the commits, then their
+manifests are deleted, and then their packs.
 
 Decisions use only file names and the logs of all lineages. An object is deleted only if no commit
 references it, no pending write holds it, and it belongs to a commit withdrawn here or to an older
-generation. The latter are found by a listing, which a writer rarely repeats.
+generation. The objects of older generations are found by a listing, which a writer rarely repeats.
 
 A later write reuses only chunks of commits that are still visible. So the chosen objects can be
 deleted at any time, without a lock.
@@ -47,9 +49,9 @@ class Forecast(NamedTuple):
 
 
 class Removal(NamedTuple):
-    """Objects that nothing can reference any more.
+    """The files that a collection has chosen to delete, because nothing can reference them.
 
-    `deleted` is told which are gone; the others are chosen again later.
+    `run` passes the deleted paths to `deleted`. A later collection chooses the rest again.
     """
 
     tier: Tier
@@ -73,8 +75,10 @@ class Removal(NamedTuple):
 def withdrawn(
     state: LogState, keep: Keep, values: Values, spared: Mapping[Key, str]
 ) -> tuple[CommitEntry, ...]:
-    """Commits to withdraw: visible ones that no rule keeps, superseded ones, condemned ones out of
-    grace.
+    """Return the commits to withdraw.
+
+    Those are the commits that are not `spared`, and that no rule keeps, a resume has abandoned or
+    the log has condemned.
     """
     return tuple(
         verdict.commit for verdict in judge(state, keep, values, spared) if not verdict.stays
@@ -82,14 +86,19 @@ def withdrawn(
 
 
 def spare(borrowed: Iterable[Key], in_grace: Iterable[Key]) -> dict[Key, str]:
-    """Return the commits that must stay regardless of the rules, with reasons."""
+    """Return the commits that must stay regardless of the rules, with reasons.
+
+    A write in progress reuses chunks of the `borrowed` commits. The commits `in_grace` are
+    condemned, and stay until a newer checkpoint has been committed.
+    """
     return {key: "damaged; kept until a newer one is intact" for key in in_grace} | {
         key: "a save under way needs it" for key in borrowed
     }
 
 
 def foresee(tier: Tier, log: Log, keep: Keep, *, is_written: bool) -> Forecast:
-    """Forecast a collection by the next generation, or by the current writer if `is_written`.
+    """Forecast a collection, for `unbroken prune`. With `is_written`, a job is writing the lineage
+    and would collect as the newest generation. Otherwise a new generation would.
 
     Raises as `Collector` does. Costs two LISTs, a read of the remaining manifests and one size
     request per object to delete.
@@ -105,7 +114,7 @@ def foresee(tier: Tier, log: Log, keep: Keep, *, is_written: bool) -> Forecast:
 
 
 def values_for(tier: Tier, log: Log, keep: Keep) -> Values:
-    """The values that a rule asks for, read from the journals."""
+    """Read the metric of `keep.best` at each checkpoint from the journals."""
     return (
         {}
         if keep.best is None
@@ -114,7 +123,10 @@ def values_for(tier: Tier, log: Log, keep: Keep) -> Values:
 
 
 class Collector:
-    """One collection by the process that opened generation `opened`."""
+    """One collection by the process that opened generation `opened`.
+
+    Call `withdraw`, optionally `list_older`, and then `choose`, whose result goes to a `Removal`.
+    """
 
     def __init__(
         self,
@@ -144,7 +156,7 @@ class Collector:
         clock: Clock,
         archived: Container[Key] = (),
     ) -> None:
-        """Withdraw the commits that no rule keeps. Being a milestone keeps none that is `archived`.
+        """Withdraw the commits that no rule keeps. Milestones in `archived` get no protection.
 
         Raise Fenced, without changes, if a newer generation exists.
         """
@@ -243,7 +255,7 @@ class Collector:
         objects: set[str] = set()
         for commit in commits:
             objects |= {ref.path for ref in commit.manifests}
-            # Safe: packs that cannot be named here are found by their origin, once it is older.
+            # A later generation finds the packs of an unreadable manifest through `list_older`.
             with suppress(Damaged):
                 objects |= self._catalog.packs(commit)
         return objects

@@ -1,4 +1,7 @@
-"""Plan and perform compaction.
+"""Reclaim the unused space in packs, for `unbroken compact`.
+
+A pack stays as long as any checkpoint uses one of its chunks, so deleting checkpoints can leave
+packs that are mostly unused. `survey` plans the work, and a `Compactor` does it.
 
 The live chunks of a pack that is less than half in use are copied to new packs. A delta whose bases
 are otherwise unused is stored in full if that frees space. Each affected checkpoint is then
@@ -50,7 +53,7 @@ ChunkAddress = tuple[str, int]
 
 @dataclass(frozen=True)
 class Held:
-    """A checkpoint that may be committed again, and what it is made of."""
+    """A checkpoint that compaction may rewrite, with its manifests."""
 
     commit: CommitEntry
     manifests: tuple[Manifest, ...]
@@ -58,9 +61,14 @@ class Held:
 
 @dataclass
 class Plan:
-    """The chunks to copy or store in full.
+    """What a compaction will rewrite.
 
-    `written_bytes`, partly estimated, are needed before any file is deleted.
+    Attributes:
+        held: The checkpoints that may be rewritten.
+        copied: The chunks to copy to new packs as they are.
+        whole: The deltas to store in full, each as (manifest, chunk number, element size).
+        packs: The packs to delete afterwards, with their sizes.
+        written_bytes: The free space needed before any file is deleted. It is partly estimated.
     """
 
     held: tuple[Held, ...]
@@ -109,7 +117,7 @@ def survey(tier: Tier, log: Log) -> Plan:
             and not packs & bad
         ):
             held.append(Held(commit, manifests))
-        else:  # it may not be committed again: what it needs stays where it is
+        else:  # this commit cannot be rewritten, so its packs must stay
             pinned |= packs
     surveyor = _Surveyor(tier, tuple(held), pinned)
     return max(
@@ -118,7 +126,11 @@ def survey(tier: Tier, log: Log) -> Plan:
 
 
 class _Surveyor:
-    """Tracks the chunks that checkpoints need, directly or only as delta bases."""
+    """Works out which chunks the checkpoints need, and which rewrites would save space.
+
+    A *top* is a chunk that a piece uses directly. Other chunks are needed only as delta bases. The
+    `pinned` packs cannot be deleted.
+    """
 
     def __init__(self, tier: Tier, held: tuple[Held, ...], pinned: set[str]) -> None:
         self._held = held
@@ -151,7 +163,7 @@ class _Surveyor:
                 by_pack[place[0]].append(place)
         for pack, places in by_pack.items():
             kept = sum(map(self._stored, places))
-            if 2 * kept < self._sizes[pack] - ALIGN_BYTES:  # which is the header
+            if 2 * kept < self._sizes[pack] - ALIGN_BYTES:  # the header takes ALIGN_BYTES
                 plan.packs[pack] = self._sizes[pack]
                 plan.copied |= {place: self._chunks[place].ref for place in places}
                 plan.written_bytes += kept
@@ -191,6 +203,7 @@ class _Surveyor:
         return chosen
 
     def _dead_below(self, top: ChunkAddress) -> list[ChunkAddress]:
+        """Return the delta bases of `top`, stopping before the first that a piece uses directly."""
         links: list[ChunkAddress] = []
         for one in [*self._chunks[top].chain()][1:]:
             if _place(one.ref) in self._tops:
@@ -231,9 +244,9 @@ class Compactor:
         self._writing = ShareWriter(tier, nonces, holds, threading.RLock())
 
     def run(self, plan: Plan) -> int:
-        """Copy, then commit again, the oldest first; bytes written.
+        """Copy the chunks, commit each affected checkpoint again, and return the bytes written.
 
-        Damaged, with nothing changed, where what it copies is damaged.
+        Raises Damaged, with nothing changed, if a chunk to copy is damaged.
         """
         origin = Origin(self._generation.number, paths.nonce_hex(self._generation.nonce))
         chunks = progress.track(
@@ -283,7 +296,8 @@ class Compactor:
 
         failpoint("compact.before_commit")
         self._log.propose(make, writer=self._writer, clock=self._clock)
-        # Which another lineage may have written.
+        # Name the old files explicitly, because another lineage may have written them. A listing
+        # finds only the files of this lineage's generations.
         self._holds.doomed |= {ref.path for ref in one.commit.manifests} | plan.packs.keys()
         failpoint("compact.committed")
 

@@ -1,4 +1,7 @@
-"""Lineages share one folder's packs and manifests, so deletion must consult every log (I2).
+"""List a folder's lineages, check that one is usable, and find the files that the others need.
+
+Lineages share one folder's packs and manifests, so deletion must consult every log (I2). A branch's
+*base* is the parent's checkpoint from which it starts.
 
 A branch records its base before checking that the base exists. A collector withdraws a commit
 before reading the other logs. Whichever acts second sees the first, so a branch's base is never
@@ -24,16 +27,17 @@ _MAX_TRIES = 16
 
 
 def is_begun(state: LogState) -> bool:
-    """False if a branch was interrupted before its base checkpoint became visible: such a lineage
-    does not exist for a reader.
+    """Return True once a lineage has had a commit.
+
+    A branch that was interrupted before its first commit does not exist for a reader.
     """
     return bool(state.commits or state.pruned)
 
 
 def lineage_names(tier: Tier) -> list[str]:
-    """Every lineage that has a folder of its own, `main` first.
+    """Return the lineages that have a folder in `runs`, `main` first.
 
-    What does not look like one, or is being removed, is skipped.
+    Folders with an invalid name, and lineages that are being removed, are skipped.
     """
     folders = tier.folders(paths.RUNS)
     gone = {paths.removed_lineage(folder) for folder in folders}
@@ -51,7 +55,7 @@ def is_marked(tier: Tier, lineage: str) -> bool:
 
 
 def require_unmarked(tier: Tier, lineage: str) -> None:
-    """Refused if a lineage is being removed."""
+    """Raise Refused if a lineage is being removed."""
     if lineage != paths.MAIN and is_marked(tier, lineage):
         raise Refused(
             f"lineage {lineage!r} is being removed: finish that with `unbroken branch --remove "
@@ -92,9 +96,10 @@ def unlogged(log: Log) -> str | None:
 
 
 def _journal_past_a_commit(log: Log) -> str | None:
-    """Find a Store or DCP journal with two saves.
+    """Return the path of a `Store` or DCP journal that proves a commit, or None.
 
-    Those writers open a new generation after a failed save, so the first was committed.
+    Those writers open a new generation after a failed save. So if one journal has two saves, the
+    first was committed.
     """
     # An unreadable file is no evidence; `verify` reports it.
     with suppress(Damaged, FileNotFoundError):
@@ -164,9 +169,9 @@ def require_lineage(log: Log) -> None:
 
 
 class OtherLineages:
-    """The objects that other lineages need.
+    """Reads the logs of all lineages but one, to tell which shared files they need or condemn.
 
-    Their logs stay open, so a refresh costs one listing and two reads each.
+    The logs stay open, so a refresh costs one listing, and two reads per lineage.
     """
 
     def __init__(self, tier: Tier, lineage: str) -> None:
@@ -176,10 +181,9 @@ class OtherLineages:
         self._catalogs: dict[str, Catalog] = {}
 
     def needed(self) -> set[str]:
-        """Manifests and packs that commits of other lineages name, and those that a branch in the
-        making depends on.
+        """Return the manifests and packs that other lineages need, including unfinished branches.
 
-        Damaged or Transient when that cannot be known: nothing may be deleted then.
+        Raises Damaged or Transient if that cannot be known. Nothing may be deleted then.
         """
         names = lineage_names(self._tier)
         if not names and not is_marked(self._tier, self._lineage):
@@ -190,9 +194,9 @@ class OtherLineages:
         return {path for log in self._look(names) for path in self._needed_by(log)}
 
     def bases(self) -> dict[Key, str]:
-        """The checkpoints of this lineage that others begin at, each with the name of one.
+        """Return this lineage's checkpoints at which branches start, each with a branch's name.
 
-        Damaged if that cannot be known.
+        Raises Damaged if that cannot be known.
         """
         found = {}
         for log in self._look():
@@ -221,7 +225,7 @@ class OtherLineages:
         return found
 
     def origins(self) -> set[str]:
-        """Return the file name prefixes that identify the generations of other lineages."""
+        """Return the origins (`paths.origin`) of the other lineages' generations."""
         return {paths.origin(g.nonce) for log in self._look() for g in log.state.generations}
 
     def _look(self, names: list[str] | None = None) -> Iterator[Log]:
@@ -271,8 +275,8 @@ class OtherLineages:
         try:
             return named | catalog.packs(commit)
         except Damaged:
-            # without its manifest a branch in the making cannot be finished, and a condemned commit
-            # is never read
+            # The packs are not needed: an unfinished branch cannot be completed without this
+            # manifest, and a condemned commit is never read.
             if not is_begun(state) or key_of(commit) in {key_of(c) for c in state.condemned}:
                 return named
             raise

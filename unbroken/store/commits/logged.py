@@ -1,5 +1,7 @@
-"""Read the inputs of retention from the journals: metric values at checkpoints, and the latest
-rules.
+"""Read from the journals what retention needs: the run's rules, and the values of a metric.
+
+With `keep_best="val_loss"`, for example, retention needs the `val_loss` logged at each checkpoint's
+step. `unbroken prune` without rules applies those of the job's last start.
 """
 
 from __future__ import annotations
@@ -83,7 +85,8 @@ class _Reading:
         self._metric = metric
 
     def go_on(self) -> None:
-        # Later values stay unknown, which keeps their checkpoints; `verify` reports it.
+        # After a damaged line the values stay unknown, which keeps their checkpoints. `verify`
+        # reports the damage.
         with suppress(Damaged):
             for line in self._tail.read():
                 self.num_lines += 1
@@ -98,7 +101,7 @@ class _Reading:
 
     def _take(self, record: Record) -> None:
         if isinstance(record, StepRecord) and self._metric == "loss":
-            # Safe: a line without a loss; `certify` names it.
+            # A line without a valid loss gives no value. `certify` reports it.
             with suppress(ValueError, struct.error):
                 self.values[record.step] = struct.unpack(">d", bytes.fromhex(record.loss))[0]
         elif isinstance(record, EventRecord) and record.name == METRICS.name:
@@ -128,16 +131,16 @@ def born_with(facts: RunFacts) -> Keep:
 
 
 def rules_in_force(tier: Tier, lineage: str, state: LogState, facts: RunFacts) -> Keep:
-    """The rules of the newest start.
+    """Return the retention rules of the job's newest start.
 
-    Refused if its journal cannot be read, or a newer version has written them.
+    Raises Refused if that start's journal cannot be read, or a newer version wrote the rules.
     """
     for generation in reversed(state.generations):
         try:
             lines = read_journal(tier, lineage, generation.number, generation.nonce)
             records = [line.record for line in islice(lines, _FIRST_LINES)]
             if not any(isinstance(record, BeginRecord) for record in records):
-                continue  # nothing was started: it was opened to remove something
+                continue  # this generation was opened for maintenance, and not by a job
             for record in records:
                 if isinstance(record, EventRecord) and record.name == RETENTION.name:
                     return msgspec.convert(

@@ -1,4 +1,6 @@
-"""Replace old checkpoints with quantised ones, each in one log entry.
+"""Replace old checkpoints with smaller ones of lower precision, each in one log entry.
+
+`unbroken quantise` and the archiver of milestones call `choose`, and then a `Quantiser`.
 
 Digests and roots cover the decoded values, so verification, copying and garbage collection need no
 special case. The commit records the error. Weights are deltas from the previous quantised
@@ -55,9 +57,9 @@ from unbroken.store.packs.shards import is_dcp_index, tensor_of, tensor_pointer
 from unbroken.store.sealed import QUANTISED_FORMAT
 
 LINKS = 24
-"""Length of a delta chain.
+"""The longest delta chain of quantised weights.
 
-Loading its last weights reads all links; its first weights are exact and four times as large.
+Loading the last weights reads the whole chain. The first are exact, and four times as large.
 """
 
 FIRST_MOMENTS = frozenset({"exp_avg", "exp_avg_diff", "grad_avg", "momentum_buffer"})
@@ -72,8 +74,9 @@ _Class = tuple[Group, bool]
 
 @dataclass(frozen=True)
 class Rules:
-    """Which checkpoints are quantised, and how: never the newest `keep_exact`, milestones only
-    where `milestones` says so.
+    """Which checkpoints are quantised, and to which number formats.
+
+    The newest `keep_exact` checkpoints stay exact. So do milestones, unless `milestones` is True.
     """
 
     weights: Scheme = "int7"
@@ -103,9 +106,9 @@ class Fate(NamedTuple):
 
 
 def choose(state: LogState, rules: Rules, bases: Mapping[Key, str]) -> tuple[Fate, ...]:
-    """What is to be quantised of what is visible, ascending by step.
+    """Decide for each visible checkpoint, in step order, whether it is quantised.
 
-    `bases`: checkpoints that a branch depends on, and its name.
+    `bases` maps the checkpoints at which branches start to the branches' names. They stay exact.
     """
     exact = [key_of(commit) for commit in visible(state)]
     newest = set(exact[-rules.keep_exact :])
@@ -181,7 +184,7 @@ def _from_flat_name(piece: Piece) -> Piece:
 
 
 def in_words(loss: Loss) -> str:
-    """What a quantised checkpoint has lost as text."""
+    """Describe a checkpoint's quantisation error for the user."""
     return "; ".join(
         f"{name} {_deviation(found)}"
         for name, found in (("weights", loss.weights), ("moments", loss.moments))
@@ -247,9 +250,9 @@ class Quantiser:
         self._writing = ShareWriter(tier, nonces, holds, threading.RLock())
 
     def run(self, commit: CommitEntry) -> CommitEntry:
-        """Put a quantised checkpoint in the place of this one.
+        """Replace a checkpoint with its quantised form, and return the new commit.
 
-        Damaged, with nothing changed, where it is damaged.
+        Raises Damaged, with nothing changed, if the checkpoint is damaged.
         """
         manifests = load_manifests(self._tier, commit)
         before = next(
@@ -279,6 +282,7 @@ class Quantiser:
             written.append(self._write(reindexed(exact, done, digests), encoder, known))
         root = check_cut([manifest for manifest, _ in written])
         for manifest, _ in written:
+            # Read the new checkpoint back, which verifies it, before it replaces the exact one.
             for _ in read_pieces(self._tier, manifest, manifest.pieces):
                 self._pause()
         failpoint("quantise.written")
@@ -330,7 +334,7 @@ class Quantiser:
 
         self._log.propose(make, writer=self._writer, clock=self._clock)
         self._holds.committed(entry)
-        # Of which a collection leaves what others need.
+        # Garbage collection spares those of these files that other commits need.
         self._holds.doomed |= {ref.path for ref in commit.manifests} | packs
         failpoint("quantise.committed")
 
@@ -361,9 +365,9 @@ class _Quantising(Encoder):
         self._made: dict[tuple[str, int], tuple[Quantised, Located | None]] = {}
 
     def parts(self, manifest: Manifest, index: Index) -> list[tuple[int | None, AnyPart]]:
-        """Each piece of a checkpoint with its rank.
+        """Return each piece of a checkpoint with its rank.
 
-        Large ones are read, and quantised, when they are asked for.
+        Large pieces are read and quantised only when the writer asks for their bytes.
         """
         small = [stored for stored in manifest.pieces if not is_large(stored.size_bytes)]
         parts: list[tuple[int | None, AnyPart]] = [
@@ -379,7 +383,8 @@ class _Quantising(Encoder):
                 is_known = is_cut_at_leaves(stored, manifest.chunks) and all(
                     index.get(manifest.chunks[e.chunk].id) for e in stored.extents
                 )
-                # What is derived from another piece takes nothing as it is.
+                # Quantising saves nothing if the chunks can be reused, or if the piece is derived
+                # from another and so has no chunks.
                 if is_known or stored.derived_from is not UNSET:
                     group = None
                 read = lambda stored=stored, group=group: self._read(manifest, stored, group)  # noqa: E731
@@ -432,10 +437,10 @@ class _Quantising(Encoder):
             return encode(part, piece.dtype, scheme, "difference", base)
         if not self._classes[tensor_pointer(piece)][1]:
             return encode(part, piece.dtype, scheme, "plain")
-        if base is None:  # the first of a chain, whose error the next ones begin with
+        if base is None:  # this starts a chain, and later deltas begin with its error
             return encode(part, piece.dtype, "int8" if scheme == "int4" else scheme, "root")
         slow = encode(
             part, piece.dtype, "int3" if scheme == "int4" else scheme, "root_difference", base
         )
-        fast = encode(part, piece.dtype, scheme, "root")  # better where it has moved far since
+        fast = encode(part, piece.dtype, scheme, "root")  # better for values far from the base
         return min(slow, fast, key=lambda made: made.bound)

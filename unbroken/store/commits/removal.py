@@ -1,4 +1,6 @@
-"""Delete a lineage, and find orphaned files.
+"""Delete a branch (`unbroken branch --remove`), and find orphaned files (`prune --orphans`).
+
+An *orphan* is a manifest or pack that no existing lineage has written or needs.
 
 The order hides partial states from other lineages (I2): prune all checkpoints, write the removal
 mark, then delete the objects, the log, the journals and the mark. Repeating an interrupted removal
@@ -28,7 +30,7 @@ _HEADER_BYTES = 4096
 
 
 def require_no_children(tier: Tier, lineage: str) -> None:
-    """Refused if a branch depends on this lineage: the history before its base is here."""
+    """Raise Refused if a branch starts from this lineage, which holds its earlier history."""
     for name in lineage_names(tier):
         branch = (
             branch_of(Log.open(tier, name).state) if name not in (paths.MAIN, lineage) else None
@@ -69,7 +71,7 @@ def only_of(tier: Tier, lineage: str) -> list[str]:
     )
     for commit in (*base, *log.state.commits):
         named |= {ref.path for ref in commit.manifests}
-        with suppress(Damaged):  # safe: what it borrowed is its lender's to collect
+        with suppress(Damaged):  # packs that another lineage wrote are left to that lineage
             named |= catalog.packs(commit)
     origins = {paths.origin(g.nonce) for g in log.state.generations}
     found = [path for folder in (paths.MANIFESTS, paths.PACKS) for path in tier.list(folder)]
@@ -140,7 +142,7 @@ def _journal_nonces(tier: Tier) -> set[str]:
     found = set()
     for lineage in lineage_names(tier):
         for path in tier.list(paths.journal_folder(lineage)):
-            # A torn first line: no checkpoint counts such a journal.
+            # A journal with a torn first line is skipped, because no checkpoint can refer to it.
             with suppress(msgspec.MsgspecError, FileNotFoundError):
                 header = msgspec.json.decode(
                     tier.read(path, 0, _HEADER_BYTES).partition(b"\n")[0], type=dict[str, object]

@@ -166,6 +166,7 @@ def _best(seen: Sequence[CommitEntry], keep: Keep, values: Values, why: Why) -> 
 
 
 def _reach_back(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
+    """Keep an exact checkpoint at least `keep.reach_back` steps old, for a rollback."""
     if keep.reach_back:
         exact = [commit for commit in seen if is_exact(commit)]
         old = [commit for commit in exact if commit.step <= seen[-1].step - keep.reach_back]
@@ -175,7 +176,7 @@ def _reach_back(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
             why[key_of(commit)].append(f"rolling back {keep.reach_back} steps may need it")
 
 
-# What people write
+# Parsing and describing the user's options
 
 
 def newest(value: Any) -> int:

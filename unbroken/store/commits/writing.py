@@ -58,9 +58,10 @@ MAX_FAILURES = 3
 
 
 class ShareWriter:
-    """The writing side of a repository.
+    """Writes packs and manifests, for a `Repository`, compaction and quantisation.
 
-    Each call ends the hold that the repository passes to it.
+    The caller of `write` or `derive` first begins a `Hold`, which protects the write's files from
+    garbage collection. The call ends that hold. `lock` guards `holds`.
     """
 
     def __init__(self, tier: Tier, nonces: Nonces, holds: Holds, lock: threading.RLock) -> None:
@@ -84,7 +85,7 @@ class ShareWriter:
         fine: bool = False,
         summary: CheckpointIndex | UnsetType = UNSET,
     ) -> tuple[Manifest, ManifestRef]:
-        """Write a share, reusing chunks in `index` and deriving exact copies.
+        """Write a share. Chunks in `index`, and half-precision copies, are stored as references.
 
         Raise Unsound, keeping nothing, if `look` finds faults.
         """
@@ -152,7 +153,7 @@ class ShareWriter:
                 self._tier, chunks, origin, lambda: self._new_pack(hold, origin), number
             )
         except BaseException:
-            # Raised again: whatever it was, what no commit will ever name must not stay.
+            # No commit will ever name these packs, so delete them after any kind of error.
             self._delete(hold.own)
             raise
 
@@ -171,6 +172,7 @@ class ShareWriter:
     def _keep(
         self, make: Callable[[], Manifest], hold: Hold, origin: Origin
     ) -> tuple[Manifest, ManifestRef]:
+        """Store the manifest that `make` returns, and end the hold. A failure deletes the files."""
         written = None
         try:
             manifest = make()
@@ -219,7 +221,7 @@ class ShareWriter:
                 failures = 0 if len(chunks.packs) > num_before else failures + 1
                 if failures == MAX_FAILURES or not chunks.is_repeatable:
                     raise
-        # A failed pack may exist, if only the answer was lost.
+        # A pack whose write failed may still exist, if only the storage's answer was lost.
         self._delete(hold.own - chunks.packs)
         failpoint("store.write.after_packs")
         with self._lock:
@@ -256,7 +258,7 @@ class _ChunkWriter:
         packs: The completed packs.
         borrowed: The commits whose chunks are reused, or are bases of deltas.
         is_repeatable: False if the encoder must see each chunk once and in order.
-        pace: See `Hold.pace`.
+        pace: Called before each chunk is written. It may wait, or raise to end the write.
     """
 
     def __init__(

@@ -30,7 +30,10 @@ def sealed_line(line: bytes) -> bytes:
 
 
 def has_changed_line(journal: bytes) -> bool:
-    """A line without a checksum was torn by a kill, or written by version 0.6.0 or earlier."""
+    """Return True if a line of the record does not match its checksum.
+
+    Lines without one are ignored: a kill has torn them, or version 0.6.0 or earlier wrote them.
+    """
     sealed = filter(None, map(_SEALED_LINE.fullmatch, journal.split(b"\n")))
     return any(b"%08x" % zlib.crc32(line[1]) != line[2] for line in sealed)
 

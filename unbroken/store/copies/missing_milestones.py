@@ -1,4 +1,8 @@
-"""Find the milestones that a run was asked for, and has trained past without storing them."""
+"""Find the milestones that a run was asked for, and has trained past without storing them.
+
+A milestone is a checkpoint that is kept for good. If its save fails, the journal records that and
+the job trains on. `unbroken verify` reports the gap through this module.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,10 @@ def verify_milestones(log: Log, report: VerifyReport) -> VerifyReport:
 
 
 def _failed_milestones(log: Log) -> dict[int, str]:
-    """Return why each milestone of the surviving history has failed, at least at first."""
+    """Return the reason of each failed milestone save, by step. A retry may have stored it since.
+
+    Steps that a resume has abandoned are left out.
+    """
     last_steps, failed = reach(log.state), {}
     for generation in log.state.generations:
         last_step = last_steps.get(generation.number, -1)

@@ -1,6 +1,8 @@
-"""Store a job's `Board` in its run folder.
+"""Store the `Board`: what a job is waiting for, and which nodes or devices it has left out.
 
-The folder need not hold a run yet, because an outage may come before the first step.
+The launcher writes the board into the run folder, so that `unbroken status` can explain a job that
+is not training. The folder need not hold a run yet, because an outage may come before the first
+step.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ RENEW_S = 10.0
 
 EXPIRY_S = 6 * RENEW_S
 MAX_EXCLUDED = 64
-"""The board lists the newest exclusions."""
+"""The stored board lists only this many exclusions, the newest ones."""
 
 
 def write_board(tier: Tier, board: Board) -> None:
@@ -32,7 +34,10 @@ def write_board(tier: Tier, board: Board) -> None:
 
 
 def withdraw_board(tier: Tier, board: Board) -> None:
-    """End the wait of a board that was written, unless it has been replaced. Raises likewise."""
+    """Reduce the stored board to what stays true without its launcher, if it is still `board`.
+
+    Raises StoreError or OSError.
+    """
     if TierRegister(tier, BOARD).read().value == _encoded(board):
         write_board(tier, board.lasting)
 
@@ -44,7 +49,7 @@ def _encoded(board: Board) -> bytes:
 def read_board(tier: Tier, now_s: float) -> Board:
     """Return the board at the Unix time `now_s`.
 
-    It is advisory, so one that cannot be read is empty.
+    The board is only advisory, so an unreadable one counts as empty.
     """
     try:
         return current(
@@ -57,7 +62,7 @@ def read_board(tier: Tier, now_s: float) -> Board:
 def current(board: Board, now_s: float) -> Board:
     """Return a stored board as it is now.
 
-    A launcher that no longer renews it has gone, and waits for nothing.
+    If the board has not been renewed for EXPIRY_S, its launcher has gone and waits for nothing.
     """
     return board.lasting if now_s - board.time_s > EXPIRY_S else advanced(board, now_s)
 

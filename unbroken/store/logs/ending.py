@@ -13,9 +13,10 @@ from unbroken.store.logs.journal import read_outline
 def last_events(
     tier: Tier, lineage: str, generations: Sequence[Generation]
 ) -> dict[str, EventRecord]:
-    """Return the events since the last start of a script, by name.
+    """Return the last event of each name since the script's last start.
 
-    Maintenance and a replaced agent also open generations.
+    That start may lie several generations back, because maintenance commands and a replaced agent
+    also open generations.
     """
     events: dict[str, EventRecord] = {}
     for generation in reversed(generations):

@@ -1,4 +1,8 @@
-"""A register in etcd, through its v3 HTTP gateway."""
+"""A compare-and-swap `Register` in etcd, through its v3 HTTP gateway.
+
+The launchers use it to elect their leader if they are given an `etcd://` location
+(`cluster/leader/endpoint.py`).
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
-"""Fencing: pure checks on the log's state, repeated after every lost race for a log entry (I6).
+"""The checks that keep an outdated writer from changing the commit log (I6).
 
-`opened` is the generation that the caller opened, or None. `basis` is the newest generation that it
-had seen.
+For example, an agent of generation 3 is suspended, and the job restarts as generation 4. When the
+old agent wakes up and commits, `check_writer` raises Fenced. The checks are pure functions of the
+log's state, and `Log.propose` repeats them whenever another writer has appended first.
+
+`opened` is the generation that the caller opened, or None. `basis` is the newest generation that
+the caller had seen.
 """
 
 from __future__ import annotations
@@ -58,8 +62,11 @@ def check_borrowed(state: LogState, step: int, borrowed: set[Key]) -> None:
 
 
 def check_base(state: LogState, base: Base, basis: int, seen: tuple[CommitEntry, ...]) -> None:
-    """Raise Transient if this base, chosen when `seen` was visible, must be chosen again."""
-    # Whether a quantised one may be the base is asked before.
+    """Raise Transient if the log has changed so that the state to resume from must be chosen anew.
+
+    `seen` has the commits that were visible when `base` was chosen.
+    """
+    # Quantised commits count here: the caller has already decided whether one may be the base.
     newest, now = newest_number(state), visible(state, lossy=True)
     if base.source == "branch":
         branch = branch_of(state)
@@ -86,7 +93,7 @@ def check_base(state: LogState, base: Base, basis: int, seen: tuple[CommitEntry,
 
 
 def check_basis(state: LogState, basis: int, what: str) -> None:
-    """Raises Fenced when a generation was opened since the asking process looked."""
+    """Raise Fenced if a generation has been opened since the caller read the log."""
     newest = newest_number(state)
     if newest != basis:
         raise Fenced(f"generation {newest} was opened meanwhile: {what}, look again")

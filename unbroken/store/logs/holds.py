@@ -1,5 +1,7 @@
-"""Protect the objects that uncommitted writes create or reuse from garbage collection in the same
-process.
+"""Protect the files of uncommitted writes from garbage collection in the same process.
+
+While step 200 is being written, no commit names its new packs, and it may reuse chunks of step 100,
+which retention is about to delete. A `Hold` keeps both until step 200 is committed or given up.
 """
 
 from __future__ import annotations
@@ -14,8 +16,10 @@ from unbroken.store.logs.log import Key
 
 @dataclass
 class Hold:
-    """One write: `own` objects are new, `borrowed` commits hold chunks that it reuses and must
-    still be visible at its commit.
+    """What one write needs until its commit.
+
+    `own` has the files that it has created. `borrowed` has the commits whose chunks it reuses,
+    which must still be visible at its commit.
     """
 
     step: int
@@ -47,9 +51,7 @@ class Holds:
         self._under_way.append(hold)
 
     def end(self, hold: Hold, manifest: str | None) -> None:
-        """The write ended; with a manifest it waits for its commit, without one it failed and its
-        objects are garbage.
-        """
+        """End a write. With a manifest it awaits its commit. With None, its files are doomed."""
         self._under_way.remove(hold)
         if manifest is None:
             self.doomed |= hold.own
@@ -71,7 +73,7 @@ class Holds:
         return self._written.get(manifest)
 
     def committed(self, commit: CommitEntry) -> None:
-        """The commit's manifests are reachable now; older writes that it skipped never will be."""
+        """Release the commit's holds, and give up the older writes that it has overtaken."""
         for ref in commit.manifests:
             self._written.pop(ref.path, None)
         stale = [
@@ -108,7 +110,7 @@ class Holds:
         self.doomed.clear()
 
     def borrowed(self) -> set[Key]:
-        """Commits that must stay."""
+        """Return the commits that must stay, because a write or a copy uses their chunks."""
         return {key for hold in self._all() for key in hold.borrowed}
 
     def own(self) -> set[str]:

@@ -1,5 +1,6 @@
-"""The journal of one generation: a header line, then one line per record, each chained to the one
-before.
+"""Write and read a generation's journal, the file that records its steps, losses and events.
+
+A header line is followed by one line per record, each with a hash of all records so far:
 
     {"magic":"unbroken/journal","format":1,"min_reader":1,"lineage":"main","generation":3,"nonce":"...","checksum":"..."}
     {"chain":"<BLAKE3(previous chain, 32 bytes || raw record)>","record":{...}}
@@ -82,7 +83,7 @@ class JournalWriter:
         self._adding = threading.Lock()
         self._syncing = threading.Lock()
         self._durable_bytes = 0
-        self._is_sure = False
+        self._is_sure = False  # True while the file is known to end at `_durable_bytes`
         self._append_to_open: Callable[[Buffer], None] | None = None
         self._open_until_s = 0.0
 
@@ -108,7 +109,7 @@ class JournalWriter:
             self._waiting += b'{"chain":"%s","record":%s}\n' % (self.head.encode(), raw)
 
     def take_over(self, tail: JournalTail) -> None:
-        """Continue after the lines that `tail` has read.
+        """Continue another process's journal, after the lines that `tail` has read.
 
         Raises Permanent unless the file ends there.
         """
@@ -141,7 +142,7 @@ class JournalWriter:
                     self._append_to_open = None
 
     def sync(self, *, is_contested: bool = False) -> None:
-        """Everything added before is durable on return; one fsync, none when nothing waits.
+        """Make all added records durable. Costs one fsync, or none if nothing is buffered.
 
         After an error the next call tries again.
 
@@ -163,7 +164,7 @@ class JournalWriter:
                     self._tier.append(self._path, lines)
                 else:
                     append(lines)
-            except BaseException:  # raised again below; whatever it was, the lines must not be lost
+            except BaseException:  # keep the lines for the next call, whatever the error was
                 self._append_to_open = None
                 with self._adding:
                     self._waiting = lines + self._waiting
@@ -187,7 +188,7 @@ class JournalWriter:
 
 
 def read_journal(tier: Tier, lineage: str, generation: int, nonce: str) -> Iterator[JournalLine]:
-    """The complete lines in order; none when the file does not exist.
+    """Yield a journal's complete lines in order, or nothing if the file does not exist.
 
     Raises Damaged naming file and line, NewerFormat, StoreError.
     """
@@ -241,9 +242,7 @@ class JournalTail:
 
 
 def read_ends(tier: Tier, lineage: str, generation: int) -> tuple[list[Record], list[Record]]:
-    """Return the records in the first and in the last MiB of a journal, for display only: the chain
-    is not verified.
-    """
+    """Return the records in the first and the last MiB of a journal. The chain is not verified."""
     path = paths.journal(lineage, generation)
 
     def records(offset: int) -> Iterator[Record]:
@@ -259,8 +258,9 @@ def read_ends(tier: Tier, lineage: str, generation: int) -> tuple[list[Record], 
 
 
 def read_outline(tier: Tier, lineage: str, generation: int, num_steps: int) -> list[Record]:
-    """Return, of the records of `read_ends`, the beginning, the last `num_steps` steps and the last
-    event of each name, in order.
+    """Return the begin record, the last `num_steps` steps and each name's last event, in order.
+
+    Like `read_ends`, this reads only the first and the last MiB, and does not verify the chain.
     """
     path = paths.journal(lineage, generation)
     try:
@@ -317,7 +317,7 @@ def durable_head(tier: Tier, lineage: str, generation: int, nonce: str) -> str:
     except FileNotFoundError:
         return first_chain(generation, nonce)
     except (StoreError, IndexError, *BROKEN_INPUT):
-        return ""  # safe: a journal in which no line can be read is damage that every check names
+        return ""  # verification reports a journal without a readable line
 
 
 def clone_journal(tier: Tier, lineage: str, target: str, generation: int, nonce: str) -> None:

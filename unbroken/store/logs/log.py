@@ -1,6 +1,8 @@
-"""The commit log: numbered entries written with put-if-absent.
+"""The commit log, which says which generations and checkpoints a lineage has.
 
-A run's state is the fold of its entries.
+Each entry is a numbered file that opens a generation, starts a branch, or commits, condemns or
+prunes checkpoints. It is created only if its name is free (put-if-absent), so of two racing writers
+exactly one wins. Applying the entries in order (`fold`) gives the `LogState`.
 
 Opening costs one LIST and at most LOG_SUMMARY_EVERY reads. Listings may lag, so the entry after the
 last listed one is also requested. A missing or unreadable entry below the head is recorded as
@@ -87,7 +89,8 @@ def replay_of(state: LogState) -> int | None:
 def reach(state: LogState, newest: int | None = None, limit: int = sys.maxsize) -> dict[int, int]:
     """Return the last valid step of each generation in the surviving lineage.
 
-    A child's base step cuts off its ancestors' later steps.
+    If generation 1 resumed from step 50 of generation 0, the result is {1: sys.maxsize, 0: 50}, so
+    the later steps of generation 0 are abandoned.
 
     With `newest` and `limit`, return the ancestry of a branch taken from generation `newest` at
     step `limit`.
@@ -105,7 +108,7 @@ def reach(state: LogState, newest: int | None = None, limit: int = sys.maxsize) 
 def is_exact(commit: CommitEntry) -> bool:
     """Return whether the commit holds exactly the saved state.
 
-    A quantised one without error does.
+    A quantised commit does so if quantisation has changed no value.
     """
     return commit.kind != "quantised" or (
         isinstance(commit.loss, Loss) and commit.loss.exact_root == commit.state_root
@@ -134,7 +137,7 @@ def visible(state: LogState, *, lossy: bool = False) -> tuple[CommitEntry, ...]:
 def fold(state: LogState, line: LogEntry) -> LogState:
     """Apply one entry to the state.
 
-    Each entry carries the lineage table, which makes up for lost generation entries.
+    Each entry repeats the recent generations (`line.lineage`), in case their own entries are lost.
     """
     entry = line.entry
     generations = {g.number: g for g in (*line.lineage, *state.generations)}
@@ -145,7 +148,7 @@ def fold(state: LogState, line: LogEntry) -> LogState:
     if isinstance(entry, GenerationEntry):
         generations.setdefault(entry.generation.number, entry.generation)
     elif isinstance(entry, CommitEntry):
-        # Without a tuple for each: this is done for every entry that is read.
+        # This runs for every entry that is read, so it avoids a `key_of` call for each commit.
         step, generation = key_of(entry)
         commits = (*[c for c in commits if c.step != step or c.generation != generation], entry)
         pruned = tuple(k for k in pruned if k != key_of(entry))
@@ -206,9 +209,9 @@ class Log:
         return log
 
     def refresh(self) -> None:
-        """Read the entries that were added since; one read when there are none.
+        """Read the entries that have been added. Costs one read if there are none.
 
-        Raises Permanent if the store refuses all.
+        Raises Permanent if the storage refuses all requests.
         """
         while True:
             try:
@@ -216,7 +219,8 @@ class Log:
             except FileNotFoundError:
                 return
             except Damaged as e:
-                # Where the store refuses everything, every number would be damaged, without end.
+                # If the storage refuses everything, every number looks damaged and this loop would
+                # never end. Asking for an entry that cannot exist raises Permanent in that case.
                 with suppress(FileNotFoundError):
                     self.tier.size(self._path(_NEVER))
                 self._pass_over(e)

@@ -1,6 +1,8 @@
-"""A small value with compare-and-swap, on which leases are built.
+"""A *register*: a small stored value that is replaced by compare-and-swap.
 
-The storage service provides the atomicity.
+A caller reads the value with its version, and its write succeeds only if that version is still
+current. Leases and the launcher's board are built on this. The storage service provides the
+atomicity.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from unbroken.store.tiers.disk import DiskTier
 
 MAX_VALUE_BYTES = 64 << 10
 _KEPT = 4
-"""Versions that stay, so that a reader rarely finds the one that it listed deleted."""
+"""How many versions stay, so that a reader rarely finds the one that it has listed deleted."""
 
 
 class Versioned(NamedTuple):
@@ -25,7 +27,10 @@ class Versioned(NamedTuple):
 
 
 class Register(Protocol):
-    """All methods raise StoreError or OSError if the service cannot be reached."""
+    """The interface of a register in a folder, a bucket or etcd.
+
+    All methods raise StoreError or OSError if the service cannot be reached.
+    """
 
     def read(self) -> Versioned:
         """Return the current value."""
@@ -72,14 +77,15 @@ class TierRegister:
         versions = self._versions()
         for old in versions[:-_KEPT]:
             self._tier.delete(self._path(old))
-        # A caller that was frozen can create a version that was deleted long ago.
+        # A caller that was suspended can recreate a version that was deleted long ago, and has then
+        # lost although its `create` succeeded.
         return max(versions, default=0) <= version + 1
 
     def renew(self, version: int) -> bool:
         """Like a `swap` that keeps the value, but much cheaper in a folder.
 
         After False, use `read` and `swap`. Versions are deleted oldest first, so a caller that was
-        frozen finds its own gone or the next one taken.
+        suspended finds its own version deleted or the next one taken.
         """
         return isinstance(self._tier, DiskTier) and self._tier.relink(
             self._path(version), self._path(version + 1), self._path(max(0, version + 1 - _KEPT))

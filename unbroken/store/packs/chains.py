@@ -1,10 +1,11 @@
-"""Delta chains.
+"""Convert between a manifest's flat table of chunks and linked delta chains.
 
-A manifest lists every chunk of a chain, so it alone determines which packs a checkpoint needs.
+A *delta* stores a chunk as its difference from a *base*, the same range in the previous checkpoint.
+If step 10 is stored in full and steps 20 and 30 as deltas, a chunk of step 30 has the chain 30, 20,
+10. Deltas are chained because those against the last full checkpoint would grow with the distance.
 
-A chunk refers to its base by a lower number in the same table, which rules out cycles.
-
-Deltas are chained because those against the last full checkpoint would grow with the distance.
+A manifest lists every chunk of a chain, so it alone determines which packs a checkpoint needs. A
+chunk refers to its base by a lower number in the same table, which rules out cycles.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Encode each chunk as a delta from the same range of the same piece in the previous visible
-checkpoint.
+"""Compress a checkpoint's chunks, and store them as lossless deltas, when `full_every` is set.
 
-Beyond `codec.planes`, this costs 0.14 s per GB to verify a base in memory, or a read of its chain,
-and memory for three more chunks.
+The *base* of a delta is the same range of the same piece in the previous visible checkpoint.
+
+Beyond the codec (`core.codec.planes`), a delta costs 0.14 s per GB to verify a base in memory, or a
+read of its chain, and memory for three more chunks.
 
 A base in memory is copied and hashed, because workers can overwrite its slot at any time, and
 holding the slot would block snapshots.
@@ -40,10 +41,11 @@ def is_full_due(
     every_steps: int | None,
     every_s: float | None,
 ) -> bool:
-    """Has a multiple of `every_steps` passed since the newest checkpoint that stands alone, or
-    `every_s` before `now` (UTC)?
+    """Return True if this step must be stored in full, and not as deltas.
 
-    True if there is none. Decided from the log, so that restarts do not matter.
+    That is so if there is no full checkpoint, if a multiple of `every_steps` has passed since the
+    newest one, or if that one is `every_s` older than `now` (UTC). Only the log is consulted, so
+    restarts do not matter.
     """
     last = next(
         (commit for commit in reversed(commits) if commit.kind in ("full", "sharded")), None
@@ -95,12 +97,12 @@ class FullEvery:
 
 @dataclass(frozen=True)
 class Remembered:
-    """The in-memory state of checkpoint `key`, by rank and pointer.
+    """Views of the memory from which checkpoint `key` was written, by rank and pointer.
 
-    It may be overwritten at any time.
+    They save reading the delta bases from storage, but may be overwritten at any time.
 
-    `is_there` reports whether it should still be intact. `altered` collects the pieces that failed
-    verification nevertheless.
+    `is_there` reports whether the memory should still be intact. `altered` collects the pieces that
+    failed verification nevertheless.
     """
 
     key: Key
@@ -237,7 +239,7 @@ class _Base:
         copy[:] = found
         if join_leaves(chunk_leaves(copy)) == self.located.ref.id:
             return copy
-        if self._remembered.is_there():  # else it was just being overwritten, as it may be
+        if self._remembered.is_there():  # otherwise the slot was reused, which is no fault
             self._remembered.altered.add(self._name[1])
         return None
 
@@ -246,7 +248,7 @@ class _Base:
         try:
             self._chunks.into(self.number, target)
         except (Damaged, StoreError, FileNotFoundError):
-            # Store it in full; a reader of the base gets the error.
+            # The new chunk is then stored in full. A reader of the base gets the error.
             return None
         self._read = target
         return target

@@ -1,8 +1,9 @@
 """Store half-precision copies of float32 master weights as references, and recompute them on load.
 
-Copies are detected by value, not by name. Half-precision pieces with a float32 piece of the same
-shape are laid out last. A rounded sample of each master selects the candidates for a full
-comparison. If any bit differs, the piece is stored normally.
+In mixed-precision training, the bfloat16 weights are often just the optimizer's float32 weights,
+rounded. Such a copy is called *derived*. Copies are detected by value, not by name. Half-precision
+pieces with a float32 piece of the same shape are laid out last. A rounded sample of each master
+selects the candidates for a full comparison. If any bit differs, the piece is stored normally.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from unbroken.core.ports import Buffer
 from unbroken.store.packs.parts import AnyPart
 
 LEAST_BYTES = 256
-"""A smaller copy is not worth its record."""
+"""A smaller copy is stored normally, because a reference would save too little."""
 
 _MAX_TRIES = 4
 """Masters to compare in full with one copy.
@@ -33,7 +34,8 @@ PieceKey = tuple[int | None, str]
 class Copies:
     """Finds the float32 masters of half-precision copies.
 
-    Call `look` for each wanted piece, then read the `late` ones.
+    `late` has the pieces that may be copies, and `early` all others. Pass each early piece that
+    `wants` selects to `look`, and then call `source` for each late piece.
 
     Costs 10 us per piece whose shape matches a copy, and 0.2 s (bfloat16) to 0.5 s per GB of
     masters.

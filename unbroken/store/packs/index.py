@@ -1,8 +1,10 @@
-"""The index of a checkpoint that several nodes wrote.
+"""Build and check the index of a checkpoint that several nodes wrote.
 
-It lists the global tensors, their digests and the nodes that store them.
+The index lists the global tensors, their digests and their *layouts*, which say which node stores
+which box. A reader therefore opens only the manifests that it needs.
 
-It is stored as one more manifest, so copying, repair and garbage collection need no special case.
+The index is stored as one more manifest, so copying, repair and garbage collection need no special
+case.
 """
 
 from __future__ import annotations
@@ -161,7 +163,11 @@ def _layout_fault(layout: Layout, shape: tuple[int, ...], last_node: int) -> str
 def _tiling_fault(
     places: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...], shape: tuple[int, ...]
 ) -> str:
-    """The layouts of replicas differ only in their nodes, and a large job has thousands of them."""
+    """Return why these boxes do not cover a tensor exactly once, or "".
+
+    The result is cached: the layouts of replicas differ only in their nodes, and a large job has
+    thousands of them.
+    """
     boxes = [Box(*place) for place in places]
     if boxes == [whole(shape)]:
         return ""

@@ -1,9 +1,10 @@
-"""Assign the bytes of pieces to chunks in one pass.
+"""Cut a node's pieces into chunks and hash them, in one pass, as a checkpoint is written.
 
 A piece above SMALL_PIECE_BYTES is cut into chunks of CHUNK_BYTES of its own; smaller ones lie one
-after another, in pointer order, in shared chunks. Leaves are hashed once and serve the chunk's id
-as well as the piece's digest. Threads hash batches of chunks ahead of the caller, and the result
-does not depend on their number. Only shared chunks, and those that span two buffers, are copied.
+after another, in pointer order, in shared chunks. Each *leaf* of 1 MiB is hashed once, for both the
+chunk's id and the piece's digest. Threads hash batches of chunks ahead of the caller, and the
+result does not depend on their number. Only shared chunks, and those that span two buffers, are
+copied.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ def is_large(size_bytes: int) -> bool:
 
 
 Look = Callable[[Piece, Buffer], str]
-"""Returns a problem with a piece's elements, or "".
+"""Returns a problem with a piece's elements, such as a NaN, or "".
 
 Called in any thread, for each leaf while it is in the CPU cache for hashing.
 """
 
 _Owned = tuple[int | None, AnyPart]
-"""A part and its rank, which is None for a logical one."""
+"""A rank and its part. The rank is None for a logical piece, which belongs to the whole job."""
 
 
 class _Batch(NamedTuple):
@@ -120,7 +121,8 @@ class Layout:
             self._parts if copies is None else copies.early, threads, are_late=False
         )
         yield from self._lay_out([] if copies is None else copies.late, threads, are_late=True)
-        # The verdicts come last, because one buffer may be spread over several parts.
+        # Finish verifying the buffers only at the end, because one buffer may be spread over
+        # several parts. `bytes_of` raises if a buffer is corrupt.
         for _, part in self._parts:
             for segment in segments_of(part):
                 if segment.verify_to is not None:
@@ -176,7 +178,7 @@ class Layout:
         return views, None
 
     def _hash(self, batch: _Batch) -> _Hashed:
-        """Runs in any thread, and changes nothing here."""
+        """Hash and inspect a batch. Runs in any thread, so it must not modify the layout."""
         hashed = _Hashed([], [], [], batch.source)
         for views in batch.chunks:
             for view in views:
@@ -194,6 +196,7 @@ class Layout:
                 )
             )
             hashed.leaves.extend(leaves)
+        # If a chunk ends inside a leaf, the chunks' leaves are not the piece's, so hash again.
         if any(len(chunk.data) % LEAF_BYTES for chunk in hashed.chunks[:-1]):
             hashed.leaves[:] = leaf_digests(memoryview(chunk.data) for chunk in hashed.chunks)
         return hashed

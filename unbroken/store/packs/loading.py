@@ -51,12 +51,13 @@ _HUGE_PAGE_BYTES = 2 << 20
 def read_pieces(
     tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece]
 ) -> Iterator[tuple[StoredPiece, Buffer]]:
-    """Pieces with their verified bytes, in the order of their chunks, copies right before their
-    masters.
+    """Yield pieces with their verified bytes, in the order of their chunks.
+
+    A derived half-precision copy comes right before its master, which must be read for it. A piece
+    of at least OWN_PAGES_BYTES is a view of new memory, which the caller may keep and modify.
 
     Memory: two pieces, and per thread one chunk, or three for deltas. An object store takes 72 MiB
-    more. From OWN_PAGES_BYTES on a piece is a view of memory of its own, which may be kept and
-    written. A copy costs the reading of its master.
+    more.
     """
     asked = list(wanted)
     copies = by_master(asked)
@@ -164,8 +165,8 @@ def _targets(pieces: Iterable[StoredPiece], chunks: Sequence[ChunkRef]) -> Itera
 def fresh(size: int) -> mmap.mmap:
     """Allocate at least `size` bytes of new pages.
 
-    Huge pages avoid most page faults. They can be slower where the kernel must first assemble them,
-    or a hypervisor back them.
+    Huge pages avoid most page faults. They can be slower if the kernel must first assemble them, or
+    if a hypervisor must first provide their memory.
     """
     # Linux aligns only multiples of a huge page.
     unit = _HUGE_PAGE_BYTES if size >= _HUGE_PAGE_BYTES else mmap.PAGESIZE
@@ -177,9 +178,9 @@ def fresh(size: int) -> mmap.mmap:
 
 
 def _is_row(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
-    """Return whether the piece is a sequence of distinct chunks.
+    """Return True for a large piece of whole, distinct chunks, which can be read in place.
 
-    With repeated extents a small file could declare any size.
+    A piece that repeats chunks does not qualify, because a small file could then declare any size.
     """
     if stored.size_bytes < OWN_PAGES_BYTES or _is_repeating(stored, chunks):
         return False
@@ -205,9 +206,9 @@ def _fill(tier: Tier, chunk: ChunkRef, view: memoryview) -> None:
 
 
 class Chunks:
-    """The chunks of one manifest, verified; the last few are kept, since small pieces share them.
+    """Reads and verifies the chunks of one manifest.
 
-    Only `into` is thread-safe.
+    The last few chunks are cached, because small pieces share them. Only `into` is thread-safe.
     """
 
     def __init__(self, tier: Tier, manifest: Manifest) -> None:
@@ -242,7 +243,8 @@ class Chunks:
         Raises:
             Damaged: Names the pack of the first chunk in the delta chain that is wrong.
         """
-        # An invalid layer leaves a wrong digest, which is diagnosed below.
+        # First decode the whole chain and verify only the result. A bad link gives a wrong digest,
+        # and the chain is then read again link by link to find it.
         with suppress(ValueError):
             for ref in _chain(self.refs, number):
                 self._apply(ref, target)

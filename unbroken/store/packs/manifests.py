@@ -1,4 +1,4 @@
-"""Load and validate manifests.
+"""Load and validate manifests, the files that list one node's pieces and chunks of a checkpoint.
 
 The same checks run before a manifest is written and after it is read.
 """
@@ -47,9 +47,7 @@ def roots(pieces: Iterable[StoredPiece], ranks: Sequence[int]) -> tuple[str, tup
 
 
 def check_manifest(manifest: Manifest, path: str) -> None:
-    """Raises Damaged when any part of a manifest contradicts another or points to an invalid
-    location.
-    """
+    """Raise Damaged if a manifest contradicts itself, or points to an invalid location."""
     ranks = manifest.ranks
     if (
         list(ranks) != sorted(set(ranks))

@@ -1,4 +1,6 @@
-"""Packs: many chunks in one file, so that a checkpoint costs a handful of fsyncs.
+"""Write, read and verify packs, the files that hold a checkpoint's tensor data.
+
+A pack holds many chunks, so that a checkpoint costs only a handful of fsyncs. Its layout is:
 
     0      header, 64 bytes: magic 16, format u32, min_reader u32, generation u64, nonce 16, zeros
     4096k  chunks, each at a multiple of 4096, zeros between footer: JSON list of [id, offset,
@@ -7,9 +9,10 @@
            magic 8
 
 Numbers are little-endian. Every byte is covered: the header and footer by the trailer's digest,
-chunks by the digests in the footer, the rest is zero. The id of a chunk in the footer is the digest
-of its bytes there: only a chunk stored as it is has the id of a manifest. Generation and nonce are
-those of the generation that wrote the pack. See `paths.spread` for the nonce's first byte.
+chunks by the digests in the footer, the rest is zero. A chunk's id in the footer is the digest of
+its stored bytes, and its id in a manifest that of its decoded bytes. The two are equal only for a
+chunk without a codec. The header names the generation that wrote the pack. The first byte of its
+nonce varies by node (`paths.spread`).
 """
 
 from __future__ import annotations
@@ -283,8 +286,10 @@ class PackParts:
 
 
 class _Frame:
-    """Header, footer and trailer of a pack, verified: `end` is where the chunks end and `tail`,
-    footer and trailer, begins.
+    """The verified header, footer and trailer of a pack.
+
+    `end` is the offset at which the chunks end. `tail` has the footer and the trailer, which
+    follow.
     """
 
     def __init__(self, tier: Tier, path: str) -> None:
@@ -320,9 +325,10 @@ def _verified(
 
 
 def _blocks(path: str, frame: _Frame) -> list[tuple[int, list[Packed]]]:
-    """What is read together: where it begins, right after what precedes it, and its chunks.
+    """Group a pack's chunks into reads of about BLOCK_BYTES, each as (start offset, footer lines).
 
-    Damaged if they cannot lie as claimed.
+    A read starts where the previous one ends, so that it includes the padding. Raises Damaged if
+    the footer's offsets or sizes are impossible.
     """
     blocks: list[tuple[int, list[Packed]]] = []
     end = _HEADER.size

@@ -1,6 +1,6 @@
-"""Write several packs at once.
+"""Write several packs at once, one thread each, for a large checkpoint.
 
-They get the same chunks as those that `write_packs` writes one after another.
+The packs get the same chunks as if `write_packs` wrote them one after another.
 
 A chunk that is a view of the state costs no memory while it waits, so the producer can run whole
 packs ahead of the storage.
@@ -18,7 +18,7 @@ from unbroken.store.packs.packs import Chunk, in_packs
 from unbroken.store.pipeline import ONE_S, Workers
 
 PACKS_AT_ONCE = 8
-"""Each needs a block of 8 MiB in a folder, or up to 56 MiB in a bucket."""
+"""Each open pack needs a buffer of 8 MiB in a folder, or up to 56 MiB in a bucket."""
 
 _LEAST_HELD_BYTES = 16 << 20
 _MOST_HELD_BYTES = 1 << 30
@@ -117,7 +117,7 @@ class _Queues:
     def fail(self, error: BaseException) -> None:
         """Record an error.
 
-        The first one that is not Transient counts, because it rules out a second attempt.
+        The first error that is not Transient is kept, because it rules out a second attempt.
         """
         with self._changed:
             if not self._is_aborted:

@@ -1,4 +1,4 @@
-"""The inputs of a write: pieces with their bytes, and chunk sizes."""
+"""The inputs of a checkpoint write: *parts*, which are pieces with their bytes, and chunk sizes."""
 
 from __future__ import annotations
 
@@ -70,10 +70,11 @@ class LatePart:
 
 
 class Grain(NamedTuple):
-    """Chunk sizes: a large piece gets about `num` chunks of `least` to `most` bytes, and small
-    pieces share chunks of `shared` bytes.
+    """The chunk sizes of a write.
 
-    `least` is a multiple of ALIGN_BYTES, `most` a power of two.
+    A large piece gets about `num` chunks of `least_bytes` to `most_bytes`, and small pieces share
+    chunks of `shared_bytes`. `least_bytes` is a multiple of ALIGN_BYTES, and `most_bytes` a power
+    of two.
     """
 
     least_bytes: int = CHUNK_BYTES
@@ -84,8 +85,9 @@ class Grain(NamedTuple):
     def own_bytes(self, size: int) -> int:
         """Return the chunk size for a piece of `size` bytes.
 
-        It is `most` or a smaller power of two. If that would be too small, the piece is split into
-        equal parts of at least `least`.
+        It is `most_bytes` or a smaller power of two. If that would be too small, the piece is split
+        into equal chunks of at least `least_bytes`. With FINE, 8 MiB become 32 chunks of 256 KiB,
+        and 1 MiB becomes 8 chunks of 128 KiB.
         """
         wanted = 1 << (-(-size // self.num) - 1).bit_length()
         if wanted > self.least_bytes or self.least_bytes == self.most_bytes:
@@ -95,13 +97,13 @@ class Grain(NamedTuple):
 
 
 FINE = Grain(30 * ALIGN_BYTES, LEAF_BYTES, 32, 2 * SMALL_PIECE_BYTES)
-"""For shards.
+"""The chunk sizes for shards.
 
 A rank on another mesh reads only some rows, and a chunk is the smallest unit that it can verify.
 """
 
 LEAVES = Grain(LEAF_BYTES, LEAF_BYTES)
-"""For whole tensors of which ranks read some rows.
+"""The chunk sizes for whole tensors of which ranks read some rows.
 
 This is the smallest size that deltas and in-place reads allow.
 """

@@ -1,4 +1,9 @@
-"""Read a box of a stored tensor from only the chunks that hold its rows."""
+"""Cut boxes (rectangular regions) out of tensors' bytes, and join them, for resharding.
+
+`place` is the box that a stored piece covers, and `box` is the wanted part of it. Both are in the
+coordinates of the global tensor. If a shard has rows 100 to 199 and a rank wants rows 150 to 159,
+`spans` names the chunks with those ten rows, and no others need to be read.
+"""
 
 from __future__ import annotations
 
@@ -54,10 +59,10 @@ def crop(data: Buffer, place: Box, box: Box, item: int) -> memoryview:
 
 
 def join(want: Box, parts: Sequence[tuple[Box, Buffer]], item: int) -> memoryview:
-    """The bytes of a box out of parts of its tensor, `item` bytes per element; ValueError if they
-    do not make it up.
+    """Assemble the bytes of the box `want` from `parts`, with `item` bytes per element.
 
-    Parts that lie at the same place count once. Cost: one copy, none where a part is the box.
+    Parts with the same box count once. Costs one copy, or none if a part is exactly `want`. Raises
+    ValueError if the parts do not cover the box exactly.
     """
     found = {place: data for place, data in parts if place.volume}
     if want in found:

@@ -1,6 +1,8 @@
-"""Read boxes of tensors from the manifests of several nodes.
+"""Read boxes (rectangular regions) of tensors from a checkpoint that several nodes wrote.
 
-Only the manifests and chunks that hold them are fetched.
+After a change of the world size, for example, a rank's new shard may span two stored shards.
+`ShardReader.fragments` finds the two overlaps, and `assemble` reads and joins them. Only the
+manifests and chunks that hold the boxes are fetched.
 """
 
 from __future__ import annotations

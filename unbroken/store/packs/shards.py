@@ -1,5 +1,8 @@
 """Name stored shards, and check that the manifests of all nodes together form one
 complete state.
+
+A shard is stored as a piece whose pointer ends in its offsets. For example, `/model/w/512,0` is the
+shard of `/model/w` that begins at row 512.
 """
 
 from __future__ import annotations
@@ -100,9 +103,9 @@ def check_shard(stored: StoredPiece, path: str) -> None:
 
 
 def check_partials(manifests: Sequence[Manifest], name: str) -> str:
-    """The state root over the pieces of all nodes.
+    """Return the state root of manifests that each hold a part of the state.
 
-    Raises Damaged if two hold the same, or shards do not make up their tensor.
+    Raises Damaged if a piece is there twice, or if shards do not make up their tensor.
     """
     seen: set[str] = set()
     tensors: dict[str, list[Piece]] = {}
@@ -121,7 +124,7 @@ def check_partials(manifests: Sequence[Manifest], name: str) -> str:
 
 
 def check_tensor(pointer: str, shards: Sequence[Piece], name: str) -> None:
-    """Raises Damaged unless these shards are all of one tensor."""
+    """Raise Damaged unless these shards belong to one tensor, and cover it exactly."""
     first = shards[0]
     if any((one.dtype, one.global_shape) != (first.dtype, first.global_shape) for one in shards):
         raise Damaged(name, f"tensor {pointer!r} has shards of different tensors")
@@ -135,7 +138,7 @@ def check_tensor(pointer: str, shards: Sequence[Piece], name: str) -> None:
 def merged(pieces: Iterable[StoredPiece]) -> list[StoredPiece]:
     """List the pieces of a format 3 checkpoint with each sharded tensor once.
 
-    Its digest covers the shards' digests.
+    Such a tensor's digest is computed from the digests of its shards.
     """
     found: list[StoredPiece] = []
     tensors: dict[str, list[StoredPiece]] = {}

@@ -27,7 +27,7 @@ from unbroken.store.packs.shards import box_of, merged, tensor_of, tensor_pointe
 
 
 class StoredState:
-    """An open checkpoint.
+    """An open checkpoint, for reading whole tensors, boxes of them, or one rank's own state.
 
     If it has an index, a node's manifest is read only when its data is needed. Not thread-safe.
 

@@ -1,6 +1,6 @@
 """Credentials and region from the AWS profile: AWS_PROFILE, or "default".
 
-obstore itself does not read `~/.aws`.
+obstore, the client library for buckets, does not read `~/.aws` itself.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def provider() -> Callable[[], Mapping[str, Any]] | None:
             raise ValueError(message) from error
         logger.warning(message)
         return None
-    # Without its `config`, whose region ignores AWS_REGION.
+    # Pass only the method. The provider's `config` has a region that ignores AWS_REGION.
     return Boto3CredentialProvider(ttl=LIFETIME).__call__
 
 
@@ -91,7 +91,7 @@ class NamedProfile:
             )
         self._name = name
         self.endpoint = settings.get("endpoint_url")
-        # obstore gives it precedence.
+        # obstore would prefer that variable to the profile's endpoint.
         if self.endpoint and environment("AWS_ENDPOINT_URL_S3") not in ("", self.endpoint):
             raise ValueError(
                 f"AWS_ENDPOINT_URL_S3 would override the endpoint of profile {name!r}. Set "

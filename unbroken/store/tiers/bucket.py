@@ -1,7 +1,9 @@
-"""Object store requests with timeouts and translated errors.
+"""Send the requests of an `ObjectTier` through obstore, with timeouts and translated errors.
 
-There are three clients. One retries reads. One never retries, because a repeated conditional put
-cannot tell its own success from another writer's. One has a longer timeout for large uploads.
+There are three clients. `_asking` retries reads. `_once` never retries, because a repeated
+conditional put cannot tell its own success from another writer's. `_uploading` has a longer timeout
+for large uploads. Each object gets a *mark* in its metadata, by which a writer recognises its own
+put after a lost response.
 
 Some S3 servers, such as Alibaba OSS, reject `If-None-Match` and bulk deletes. The first such answer
 selects a client that does without.
@@ -292,8 +294,8 @@ class Bucket:
                 self.place.scheme,
                 can_refresh=self.place.credentials is not None,
             )
-        # Outside of the handler: what obstore said may hold a secret, and must not hang on the
-        # error as its context.
+        # Raise outside the handler, so that obstore's error, which may hold a secret, does not
+        # become the new error's context.
         raise failure
 
 
@@ -302,8 +304,8 @@ class _Feed:
 
     Records any error from the source.
 
-    `reader` runs the source. It may read another bucket, which obstore forbids in the thread that
-    asks for the blocks.
+    The source `parts` runs in the thread of `reader`. It may read another bucket, which obstore
+    forbids in the thread that asks for the blocks.
     """
 
     def __init__(self, parts: Iterable[Buffer], reader: Workers) -> None:
@@ -320,7 +322,7 @@ class _Feed:
         try:
             piece = finished(self._reader.submit(lambda: next(self._pieces, None)), ONE_S).result()
         except BaseException as error:
-            # Kept as it is: what obstore makes of it on the way may be another kind.
+            # Keep the original error, because obstore may turn it into another type.
             self.error = error
             raise
         if piece is None:

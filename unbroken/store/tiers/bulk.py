@@ -15,10 +15,10 @@ BULK_OBJECTS = 1000
 """The most that S3 deletes in one request."""
 
 THREADS = 16
-"""Without bulk requests. Up to this many objects are deleted one after another."""
+"""The number of deleting threads. Up to this many requests are sent one after another instead."""
 
 BATCHES_PER_JOB = 64
-"""Handing a job to a thread costs more CPU time than deleting a file."""
+"""The most requests in one thread's job. Handing a job over costs more CPU than deleting a file."""
 
 
 def delete_all(

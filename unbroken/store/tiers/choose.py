@@ -1,4 +1,4 @@
-"""Choose the tier for a path or URL.
+"""Choose the tier (storage backend) for a path or URL, and normalise and compare such locations.
 
 A URL that may contain a secret is rejected without being printed.
 """
@@ -56,7 +56,7 @@ def shown(url: object) -> str:
 def check_place(value: object) -> str:
     """Normalise the URL of a backup, such as s3://bucket/prefix or file:///folder.
 
-    Raises ValueError with only the fix.
+    Raises ValueError with only the remedy, and not the URL, which may hold a secret.
     """
     if not isinstance(value, (str, os.PathLike)) or not os.fspath(value):
         raise ValueError('give a URL such as "s3://bucket/run" or "file:///other/disk/run"')

@@ -176,7 +176,7 @@ class _Provider:
         try:
             found = dict(self._ask())
         except Exception as error:  # noqa: BLE001
-            # - report only the type, because the message may contain a secret.
+            # Report only the type, because the message may contain a secret.
             failed = type(error).__name__
         if failed:
             raise RuntimeError(f"the provider of credentials raised {failed}")

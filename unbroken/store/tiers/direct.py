@@ -44,7 +44,7 @@ class BlockWriter:
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._block = memoryview(mmap.mmap(-1, BLOCK_BYTES))
-        # Of the block: what is already in the queue, and what is in use.
+        # The block's bytes up to `_start` are queued already, and those up to `_filled` are in use.
         self._start = self._filled = 0
         self._queue: list[memoryview] = []
         self._queued = self._size = 0
@@ -190,7 +190,7 @@ def _is_cached(fd: int, offset: int, size: int) -> bool:
 
 def _address(view: memoryview) -> int:
     """Return the view's memory address."""
-    # Only here, because the health monitor imports this module and has a memory budget.
+    # numpy is imported late, because the health monitor loads this module and has a memory budget.
     import numpy as np
 
     return int(np.frombuffer(view, np.uint8).__array_interface__["data"][0])

@@ -100,8 +100,8 @@ def _checked(path: str) -> str:
 class DiskTier:
     """Objects are files under `root`.
 
-    Modes follow the umask, apart from those of packs. Names in the folder are durable when a call
-    returns.
+    File modes follow the umask, but packs are private to the user or the folder's group. Names in
+    the folder are durable when a call returns.
     """
 
     def __init__(self, root: str, nonces: Nonces | None = None) -> None:
@@ -118,7 +118,10 @@ class DiskTier:
 
     @cached_property
     def _pack_mode(self) -> int:
-        """Saved state can hold a credential. Only a group's folder shares it, with that group."""
+        """The file mode of packs, which is private because saved state can hold a credential.
+
+        The group gets access only if the run folder is group-writable or setgid.
+        """
         is_shared = os.stat(self.root).st_mode & (stat.S_IWGRP | stat.S_ISGID)
         return 0o660 if is_shared else 0o600
 
@@ -201,7 +204,7 @@ class DiskTier:
 
     @contextmanager
     def reading(self, path: str) -> Iterator[ReadInto]:
-        """Open an object for reading into buffers. See `tiers.into.reading`."""
+        """Open an object, and yield a function that reads from an offset into a buffer."""
         with _explained(path), self._opened(path) as fd, past_cache(fd) as read_pages:
             _regular_size(fd, path)
 
@@ -360,7 +363,8 @@ class DiskTier:
 def _explained(path: str, *, missing_is_passing: bool = False) -> Iterator[None]:
     """Convert an OSError to Permanent or Transient.
 
-    By default, FileNotFoundError and FileExistsError pass through.
+    FileExistsError passes through. So does FileNotFoundError, unless `missing_is_passing` makes it
+    Transient.
     """
     try:
         yield

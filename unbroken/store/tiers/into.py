@@ -10,15 +10,16 @@ from contextlib import AbstractContextManager, contextmanager
 from unbroken.core.ports import Tier
 
 ReadInto = Callable[[int, memoryview], int]
-"""(offset, view) -> bytes read from there into the view; fewer than it holds at the end of the
-object. Errors as of `Tier.read`.
+"""Fills a view from an offset of an object, and returns the number of bytes read.
+
+That is fewer than the view holds at the end of the object. Raises as `Tier.read` does.
 """
 
 
 def reading(tier: Tier, path: str) -> AbstractContextManager[ReadInto]:
-    """One object, open for reading by several threads.
+    """Open an object as a `ReadInto` function, which several threads may call.
 
-    A tier may have a method `reading` of its own; of others `read` is called.
+    This uses the tier's `reading` method if it has one, and otherwise copies from `read`.
     """
     own = getattr(tier, "reading", None)
     found: AbstractContextManager[ReadInto] = _by_read(tier, path) if own is None else own(path)

@@ -1,4 +1,4 @@
-"""Keep objects open between reads.
+"""Keep packs open while a checkpoint is read from them chunk by chunk.
 
 Opening a file costs a dozen system calls, and a request to the server of a shared file system.
 """
@@ -30,7 +30,7 @@ class KeptOpen(WrappedTier):
 
     @contextmanager
     def reading(self, path: str) -> Iterator[ReadInto]:
-        """See `tiers.into.reading`."""
+        """Yield a function that reads the object into a buffer, and open the object if needed."""
         with self._lock:
             if path not in self._open:
                 stack = ExitStack()

@@ -1,4 +1,7 @@
-"""A tier wrapper that limits the combined bandwidth of reads and writes."""
+"""A tier wrapper that limits the combined bandwidth of reads and writes.
+
+The agent's background verification of checkpoints (`agent/scrub.py`) reads through it.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,11 @@ _SLICE_BYTES = 1 << 20
 
 
 class LimitTier(WrappedTier):
-    """`tier` at `bytes_per_s` on average; what was not used in the last second may come at once.
+    """Limits `tier` to `bytes_per_s` over all threads, with bursts of up to one second's worth.
 
-    Calls of all threads share it.
-
-    A write waits before its bytes go out, a read after they came: of a read only the store knows
-    how long it will be. Around a RetryTier this takes away the second try of a `create`, whose
-    parts then come only once: put the RetryTier outside.
+    A write waits before its bytes are sent. A read waits afterwards, because its length is not
+    known before. Put a RetryTier outside this wrapper and not inside: `create` passes its parts on
+    as an iterator, which cannot be retried.
     """
 
     def __init__(self, tier: Tier, bytes_per_s: float, *, clock: Clock | None = None) -> None:

@@ -46,18 +46,18 @@ _READERS = 8
 
 
 class ObjectTier:
-    """Objects in a bucket, under the URL's path.
+    """The objects in a bucket, under the URL's path.
 
-    Credentials: `credentials`, AWS_* and the like in the environment, AWS_PROFILE (with boto3), the
-    instance's role, in this order. Plain http only where `endpoint` (or AWS_ENDPOINT_URL) says
-    http. Errors of a call: those of every tier; a call that gets no answer is Transient after at
-    most about `timeout_s`, a large upload that has begun after 30 s more. ValueError for a URL that
-    is none.
+    Credentials come from `credentials`, the environment (such as AWS_*), the AWS profile or the
+    instance's role, in this order. Plain HTTP is used only if `endpoint` or AWS_ENDPOINT_URL says
+    so. An invalid URL raises ValueError. A call without an answer raises Transient after about
+    `timeout_s`, or 30 s later for a large upload that has begun.
 
     Requests: read 1; create 1, or 3 and one per 8 MiB; append 3; read and size of an appended
     object 2, and one for each part read; list and delete_many one per 1,000 objects; delete 2.
-    Memory: CONDITIONAL_BYTES and 5 parts of 8 MiB for each `create`. No forked child of a process
-    that has used one may use it, or make another.
+    Memory: CONDITIONAL_BYTES and 5 parts of 8 MiB for each `create`.
+
+    Once a process has used an ObjectTier, its forked children must not use or create one.
     """
 
     def __init__(
@@ -123,9 +123,10 @@ class ObjectTier:
                     self._put_part(path, len(sizes), block)
                     sizes = (*sizes, len(block))
             except BaseException as error:
-                # Raised again: half of the data must not stay, as far as that can be helped.
+                # Try to remove the parts written so far, so that the append leaves all or nothing.
                 self._sizes.pop(path, None)
-                # Else another's part may follow ours, and a gap would make it unreadable.
+                # After a Permanent error, another writer's part may follow ours. Removing ours
+                # would then leave a gap, which makes the object unreadable.
                 if not isinstance(error, Permanent):
                     self._take_back(path, sizes, start)
                 raise
@@ -194,7 +195,8 @@ class ObjectTier:
         size = self._bucket.size_if_there(path)
         if size is None:
             self._sizes.pop(path, None)
-            # Another writer was faster: the parts decide between us.
+            # If another writer has created the marker first, the put of the next part decides which
+            # of the two may append.
             with suppress(FileExistsError):
                 self._bucket.put_new(path, b"", self._nonces.nonce())
                 return
@@ -210,7 +212,7 @@ class ObjectTier:
         try:
             self._bucket.put_new(part, data, self._writer)
         except FileExistsError as error:
-            # Ours when an earlier attempt that was given up has arrived after all.
+            # The part is ours if an earlier request, which was given up, has arrived after all.
             is_ours = self._bucket.has_marks and self._bucket.is_ours(part, data, self._writer)
             if not is_ours or self._bucket.read(part, 0, None)[0] != data:
                 raise Permanent(

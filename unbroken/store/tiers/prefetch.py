@@ -49,6 +49,8 @@ def foreseen(tier: Tier, ranges: Iterable[Range]) -> Iterator[Tier]:
 
 
 class _Early(WrappedTier):
+    """Answers reads of the announced `ranges` from blocks that threads have requested ahead."""
+
     def __init__(self, tier: Tier, ranges: Iterable[Range]) -> None:
         super().__init__(tier)
         self._at_once = self.traits.reads_at_once

@@ -1,4 +1,8 @@
-"""Test what a tier supports. Some servers accept a conditional put but ignore its condition."""
+"""Test a bucket before a run is written to it. `single_writer.settled` acts on the result.
+
+The commit log relies on put-if-absent, and some servers accept a conditional put but ignore its
+condition.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +29,7 @@ class Probe:
 
 
 def probe(tier: Tier, nonces: Nonces | None = None) -> Probe:
-    """Create, create again, race, read, list, append and delete under a name of its own, which is
-    removed again.
+    """Test put-if-absent, reads, listings, appends and deletes in a temporary folder of the tier.
 
     Raises StoreError when the store cannot be used at all. Cost: about 25 requests.
     """
@@ -40,7 +43,7 @@ def probe(tier: Tier, nonces: Nonces | None = None) -> Probe:
             + _appending(tier, f"{folder}/appended")
         )
     finally:
-        # What cannot be removed is small, and the error that came first matters more.
+        # Ignore a failed clean-up: the files are small, and an earlier error matters more.
         with suppress(StoreError):
             for path in tier.list(folder):
                 tier.delete(path)

@@ -47,7 +47,7 @@ class RetryTier(WrappedTier):
                 "max_s and total_s >= 0"
             )
         super().__init__(tier)
-        # Else another thread's append would be taken for half of one that failed.
+        # Without this lock, another thread's append could look like part of a failed one.
         self._appending = threading.Lock()
         self._total_s = total_s
         self._first_s = first_s

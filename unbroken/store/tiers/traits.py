@@ -1,4 +1,4 @@
-"""The optional capabilities of a tier."""
+"""The optional capabilities of a tier, such as bulk deletes, and helpers that work without them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,8 @@ def replace_object(tier: Tier, path: str, parts: Iterable[Buffer]) -> int:
     """Write an object in place of a bad one, and return its size.
 
     Where the tier can, the old one stays until the new one is whole. An object that a lifecycle
-    rule has frozen is unreadable, but it may be the only copy of an archived milestone's bytes.
+    rule has moved to cold storage is unreadable, but it may be the only copy of an archived
+    milestone's bytes.
     """
     if traits_of(tier).overwrites:
         known: Any = tier
