@@ -185,8 +185,11 @@ def _following(found: _Settings, new: Mapping[str, Any], wanted: Iterable[str]) 
     of them to change.
     """
     out: dict[str, Any] = {}
-    # A user who names any piece by its pointer sets the schedule by hand, so `lr` scales nothing.
-    has_pointers = any(name.startswith("/") for name in wanted)
+    # A user who names a rate by its pointer sets the schedule by hand, so `lr` scales nothing.
+    has_pointers = any(
+        name.startswith("/") and any(word in name for word in ("lr", *_OWN_RATES))
+        for name in wanted
+    )
     sets_initial_rate = any(name.rpartition(".")[2] == "initial_lr" for name in wanted)
     for top in found.groups:
         rate = f"{top}/lr"

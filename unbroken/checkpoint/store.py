@@ -259,6 +259,11 @@ class Store:
 
         items, base = begin() if pytrees is None else pytrees.processes.together(begin)
         staging = self._buffer()
+        try:
+            parts = staging.place(items)
+        except BaseException:  # raised again
+            self._buffers.give_back(staging)
+            raise
         loaded_root = self._loaded.state_root if self._loaded is not None else ""
         save = _Save(
             step,
@@ -267,7 +272,7 @@ class Store:
             loaded_root,
             logged,
             staging,
-            staging.place(items),
+            parts,
         )
         self._in_flight.append(save)
         try:

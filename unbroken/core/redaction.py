@@ -35,17 +35,20 @@ def hide_secrets(text: str) -> str:
     """Return `text` with `HIDDEN` in place of each secret."""
     if len(text) < MIN_CHARS:
         return text
-    values = {*_given(tuple(sys.argv), len(os.environ)), *_NAMED.findall(text)}
+    variables = (os.fsdecode(os.environb.get(name, b"")) for name in _secret_names(len(os.environ)))
+    values = {*variables, *_NAMED.findall(" ".join(sys.argv)), *_NAMED.findall(text)}
     for value in sorted(filter(_may_be_secret, values), key=len, reverse=True):
         text = text.replace(value, HIDDEN)
     return _SHAPED.sub(HIDDEN, text)
 
 
 @functools.lru_cache(maxsize=1)
-def _given(arguments: tuple[str, ...], num_variables: int) -> list[str]:
-    """Return this process's secrets. It looks again when variables are added, as by a `.env`."""
-    variables = [value for name, value in os.environ.items() if _SECRET_NAME.search(name)]
-    return variables + _NAMED.findall(" ".join(arguments))
+def _secret_names(num_variables: int) -> list[bytes]:
+    """Return the variables that hold secrets. It looks again when some are added, as by a `.env`.
+
+    The launch record does not observe `os.environb`, so it does not take them for inputs.
+    """
+    return [name for name in os.environb if _SECRET_NAME.search(os.fsdecode(name))]
 
 
 def _may_be_secret(value: str) -> bool:

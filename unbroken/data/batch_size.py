@@ -1,4 +1,4 @@
-"""Count the samples of a batch in whatever form a collate function has given it."""
+"""Count the samples of a dataset, or of a batch in whatever form its collate function gives."""
 
 from __future__ import annotations
 
@@ -25,3 +25,11 @@ def num_samples(data: Any) -> int:
         return int(data.shape[0]) if data.ndim else 1
     except Exception:  # noqa: BLE001  (a nested tensor has no shape, and a lazy mapping may fail)
         return 1
+
+
+def length_of(dataset: Any) -> int:
+    """Return the number of samples, or -1 for a stream."""
+    try:
+        return len(dataset)
+    except (TypeError, NotImplementedError):
+        return -1

@@ -264,7 +264,7 @@ def _split_numpy(raw: Any) -> _State:
 def _write_numpy(state: _State) -> None:
     words = np.frombuffer(state.words, np.uint32)
     has_gauss, gauss = struct.unpack("<?d", state.rest)
-    np.random.set_state(("MT19937", words[:-1], int(words[-1]), has_gauss, gauss))
+    NumpyReader.write(("MT19937", words[:-1], int(words[-1]), has_gauss, gauss))
 
 
 def _read_torch() -> bytes:

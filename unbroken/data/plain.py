@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader
 
 from unbroken.core.journal.inexact import Finding
+from unbroken.data.batch_size import length_of
 from unbroken.data.draw_log import DrawLog
 from unbroken.data.positioned import PositionedLoader, other_samples
 from unbroken.data.ray_loader import unwrap_ray
@@ -97,8 +98,7 @@ class PlainLoader:
         """Return what a restart compares with the checkpoint."""
         dataset: Any = getattr(self._loader, "dataset", None)
         batch_size = getattr(self._loader, "batch_size", 0) or 0
-        num_samples = len(dataset) if hasattr(dataset, "__len__") else -1
-        return {"batch": batch_size, "num_samples": num_samples}
+        return {"batch": batch_size, "num_samples": length_of(dataset)}
 
     def state(self) -> dict[str, Any]:
         """Return what `restore` needs.

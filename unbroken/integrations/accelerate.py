@@ -29,9 +29,9 @@ from typing_extensions import Unpack
 from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.core.errors import Refused
 from unbroken.core.interpreter.frames import is_break
+from unbroken.data.batch_size import length_of
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
-from unbroken.integrations.hooks import length_of
 from unbroken.integrations.library_changes import live_objects, require_libraries
 from unbroken.integrations.versions import require, require_attributes
 from unbroken.state.parts import keyed_parts

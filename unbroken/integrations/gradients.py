@@ -19,34 +19,51 @@ from unbroken.training.optimizer_hooks import after_each_step
 def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> dict[str, Any]:
     """Return the gradients for a snapshot. `stepped` has the ids of this step's optimizers.
 
-    Parameters are identified by their index over all optimizers. The result has two entries:
+    Parameters are identified by their index over all optimizers. The result has these entries:
 
     - "pending" has the gradients of the optimizers that have not stepped.
+    - "sparse", if there are any, has the sparse ones among them, each as its indices, its values
+      and whether it is coalesced. Coalescing them here would change the order of additions.
     - "used" lists the other parameters that have a gradient. The script has zeroed those gradients
       or will, so their values are not saved. But their existence matters: an optimizer updates a
       parameter whose gradient is zero, and skips one whose gradient is None.
     """
-    used, pending = [], {}
+    used, pending, sparse = [], {}, {}
     for number, (optimizer, parameter) in enumerate(_parameters(optimizers)):
-        if parameter.grad is None or parameter.grad.layout is not torch.strided:
+        gradient = parameter.grad
+        if gradient is None or gradient.layout not in (torch.strided, torch.sparse_coo):
             continue
         if id(optimizer) in stepped:
-            used.append(number)
+            if not gradient.is_sparse:
+                used.append(number)
+        elif gradient.is_sparse:
+            sparse[number] = gradient._indices(), gradient._values(), gradient.is_coalesced()
         else:
-            pending[number] = sharded.local(parameter.grad.detach())
-    return {"used": torch.tensor(used, dtype=torch.int32, device="cpu"), "pending": pending}
+            pending[number] = sharded.local(gradient.detach())
+    state = {"used": torch.tensor(used, dtype=torch.int32, device="cpu"), "pending": pending}
+    return state | ({"sparse": sparse} if sparse else {})
 
 
 def restore_gradients(optimizers: Iterable[Optimizer], saved: Mapping[str, Any]) -> None:
     """Restore what `gradient_state` returned. The "used" gradients become zeros."""
     used = set(saved["used"].tolist())
     for number, (_, parameter) in enumerate(_parameters(optimizers)):
-        if number not in used and number not in saved["pending"]:
+        if number in saved.get("sparse", ()):
+            indices, values, is_coalesced = saved["sparse"][number]
+            parameter.grad = torch.sparse_coo_tensor(
+                indices.clone(),
+                values.clone(),
+                parameter.shape,
+                device=parameter.device,
+                check_invariants=True,
+                is_coalesced=is_coalesced,
+            )
+        elif number in used or number in saved["pending"]:
+            parameter.grad = torch.zeros_like(parameter)
+            if number in saved["pending"]:
+                sharded.local(parameter.grad).copy_(saved["pending"][number])
+        else:
             parameter.grad = None
-            continue
-        parameter.grad = torch.zeros_like(parameter)
-        if number in saved["pending"]:
-            sharded.local(parameter.grad).copy_(saved["pending"][number])
 
 
 class PendingGradients:

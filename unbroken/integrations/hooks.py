@@ -47,13 +47,5 @@ def has_user_hooks(owners: Iterable[Any], names: Sequence[str]) -> bool:
     return any(not str(getattr(hook, "__module__", "")).startswith(_FRAMEWORKS) for hook in hooks)
 
 
-def length_of(dataset: Any) -> int:
-    """Return the number of samples, or -1 for a stream."""
-    try:
-        return len(dataset)
-    except (TypeError, NotImplementedError):
-        return -1
-
-
 def do_nothing(*_: Any, **__: Any) -> None:
     """Stand in for a method that must have no effect."""

@@ -74,10 +74,17 @@ class NumpyReader:
     """Reads NumPy's global state, which takes 0.2 ms, only if it has changed."""
 
     _TWISTER_BYTES = 4 * 625  # its key and its position
+    _num_writes = 0
 
     def __init__(self) -> None:
-        self._twister = b""
+        self._seen = b"", 0
         self._state: Any = None
+
+    @classmethod
+    def write(cls, state: Any) -> None:
+        """Set NumPy's global state. It may differ from the last one only in a pending normal."""
+        cls._num_writes += 1
+        np.random.set_state(state)
 
     def read(self) -> Any:
         """Return `np.random.get_state()`. The caller must not change its array."""
@@ -86,8 +93,8 @@ class NumpyReader:
             return np.random.get_state(legacy=True)
         twister = ctypes.string_at(generator.ctypes.state_address, self._TWISTER_BYTES)
         # Normal numbers are drawn in pairs, and taking the second leaves the twister as it is.
-        if twister != self._twister or self._state[3]:
-            self._twister = twister
+        if (twister, self._num_writes) != self._seen or self._state[3]:
+            self._seen = twister, self._num_writes
             self._state = np.random.get_state(legacy=True)
         return self._state
 
@@ -149,7 +156,7 @@ class RngState:
     def _set_raw(self, raw: _Raw) -> None:
         python, legacy, cpu, device, gpus = raw
         random.setstate(python)
-        np.random.set_state(legacy)
+        NumpyReader.write(legacy)
         torch.set_rng_state(cpu)
         self._gpus.write(gpus)
         if device is not None:
@@ -198,7 +205,7 @@ class RngState:
         random.setstate(
             (python["version"], tuple(int(w) for w in python["words"]), python["gauss"])
         )
-        np.random.set_state(
+        NumpyReader.write(
             (
                 legacy["name"],
                 legacy["keys"],

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from unbroken.core.readable.amounts import counted
-from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import Money, duration
 from unbroken.reporting.concerns import Concern
 from unbroken.reporting.status import Status
@@ -140,8 +139,7 @@ def _last_incident(view: View, concerns: Sequence[Concern], now_s: float) -> str
     if last.is_final:
         return f"The last failure was {duration(max(0, now_s - to_unix(last.time)))} ago."
     lost_s = sum(last.lost_s.values())
-    billed_h = (lost_s - last.lost_s.get("queueing", 0.0)) * view.history.ledger.ranks / HOUR_S
-    money = priced(Money(price.amount * billed_h, price.currency), price) if price else ""
+    money = priced(Money(price.amount * last.device_hours, price.currency), price) if price else ""
     resumed = f" The run resumed from step {last.resumed_step:,}." if last.step else ""
     ago = duration(max(0, now_s - to_unix(last.time)))
     stated_by = "corruption" if last.kind == "rollback" else "crash_loop"

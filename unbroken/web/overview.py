@@ -25,6 +25,7 @@ _STATES = (
     "unreadable",
     "dead",
     "stalled",
+    "unprotected",
     "recovering",
     "running",
     "waiting",

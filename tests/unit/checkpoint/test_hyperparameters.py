@@ -144,6 +144,13 @@ def test_a_schedule_keeps_its_shape_when_the_rate_is_changed() -> None:
     )
 
 
+def test_a_pointer_to_another_setting_leaves_the_schedule_following_the_rate() -> None:
+    schedule = {"base_lrs": [0.1], "_last_lr": [0.05], "last_epoch": 3}
+    pieces = pieces_of([group(lr=0.05, initial_lr=0.1)], schedule)
+    moved = after(pieces, {"lr": "0.005", "/scheduler/last_epoch": "0"}, "/scheduler")
+    assert (moved["base_lrs"], moved["last_epoch"]) == ([pytest.approx(0.01)], 0)
+
+
 def test_a_schedule_with_rates_of_its_own_must_be_told_each() -> None:
     pieces = pieces_of(
         [group(initial_lr=1e-2, max_lr=1.0)], {"base_lrs": [1e-2], "_last_lr": [1e-2]}

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ import torch
 
 import unbroken
 from tests.rigs.states import BEFORE_FSYNC, no_space, run_script, s, struck, whole
+from unbroken.checkpoint.staging import Staging
 from unbroken.checkpoint.store import Store
 from unbroken.core.errors import CheckpointWarning, SaveFailed
 from unbroken.core.ports import arm
@@ -120,6 +122,19 @@ def test_a_save_holds_the_values_of_the_call(
             assert set(values(back["v"])) == {k}
             assert back["n"] == k
             assert back["hist"] == [x for j in range(1, k) for x in (j, -1)] + [k]
+
+
+def test_saves_without_memory_keep_no_buffer(folder: Path) -> None:
+    with Store(folder) as store:
+        with (
+            mock.patch.object(Staging, "place", side_effect=MemoryError),
+            mock.patch("unbroken.checkpoint.staging.PERSIST_TIMEOUT_S", 0),
+        ):
+            for _ in range(3):
+                with pytest.raises(MemoryError):
+                    store.save(1, s(1))
+        store.save(1, s(1))
+    assert whole(Store(folder).load()) == 1
 
 
 def test_two_saves_in_flight_a_third_waits(folder: Path, gate: threading.Event) -> None:

@@ -57,3 +57,9 @@ def test_a_given_secret_is_hidden_wherever_it_appears(source, monkeypatch, capsy
     sent = GAVE_UP.record(1, {"reason": error}), Note(name="", at={}, facts={"all": [error]})
     everything = f"{capsys.readouterr().err}{sent}"
     assert everything.count("ValueError: HIDDEN has expired") == 4
+
+
+def test_a_token_that_the_script_has_replaced_is_hidden(monkeypatch):
+    for token in (SECRET, SECRET[::-1]):
+        monkeypatch.setenv("HF_TOKEN", token)
+        assert hide_secrets(f"refused {token}") == "refused HIDDEN"

@@ -62,6 +62,7 @@ HANDLED = [
     "with contextlib.suppress(KeyError): cleans_up()",
     "try:\n try: cleans_up()\n except KeyError: raise OSError()\nexcept OSError: pass",
     "list(Batches())",
+    "try: cleans_up()\nexcept* KeyError: pass",
 ]
 
 

@@ -152,3 +152,14 @@ def test_each_read_has_the_present_state_of_numpy() -> None:
         _, keys, *rest = np.random.get_state()
         _, read_keys, *read_rest = streams.read()["numpy"].values()
         assert (read_keys.tolist(), read_rest) == (keys.tolist(), rest)
+
+
+def test_a_pending_normal_number_is_read_after_a_rollback() -> None:
+    streams = RngState(0, torch.device("cpu"))
+    np.random.seed(0)
+    np.random.standard_normal()
+    before = streams.read()
+    np.random.standard_normal()  # the second of the pair, which leaves the twister as it is
+    assert not streams.read()["numpy"]["has_gauss"]
+    streams.write(before)
+    assert streams.read()["numpy"]["has_gauss"]

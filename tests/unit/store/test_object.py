@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -634,3 +636,26 @@ def test_a_folder_serves_as_an_object_store(tmp_path: Path) -> None:
     tier.delete("nothing")
     tier.delete("j")
     assert tier.list("") == ["a/b"]
+
+
+def test_an_earlier_append_that_arrives_late_is_not_taken_for_a_longer_one() -> None:
+    tier = in_memory()
+    tier.append("j", b"one\n")
+    put, delayed = tier._bucket._put_once, []
+
+    def delay(*request: Any) -> None:
+        delayed.append(request)
+        raise Permanent("given up")
+
+    def arrive(*request: Any) -> None:
+        put(*delayed[0])
+        raise Transient("no answer")
+
+    with mock.patch.object(tier._bucket, "_put_once", delay), pytest.raises(Permanent):
+        tier.append("j", b"two\n")
+    with (
+        mock.patch.object(tier._bucket, "_put_once", arrive),
+        mock.patch.object(tier._bucket._clock, "sleep"),
+        pytest.raises(Permanent, match="is there already"),
+    ):
+        tier.append("j", b"two\nthree\n")

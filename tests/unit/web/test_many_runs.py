@@ -227,3 +227,12 @@ def test_one_run_says_how_it_ended(team):
     assert "unfinished" in output("report", team / "stopped") and "unfinished" not in output(
         "report", team / "a/b/done"
     )
+
+
+def test_a_job_without_snapshots_is_listed_among_the_others(tmp_path):
+    write_run(tmp_path / "done", "finished")
+    (tmp_path / "bare").mkdir()
+    board = Board(time_s=time.time(), unprotected="its loop has no trainer")
+    write_board(DiskTier(str(tmp_path / "bare")), board)
+    runs = json.loads(output("status", tmp_path, "--json"))["runs"]
+    assert [run["state"] for run in runs] == ["unprotected", "finished"]

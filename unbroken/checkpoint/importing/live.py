@@ -450,7 +450,7 @@ def _streams(
         plan.report["notes"].append("random state: the source has none for every rank of this run")
         return
     try:
-        state = as_streams(foreign.rng[rank], training_state.streams.device.type)
+        state = as_streams(foreign.rng[rank], training_state.streams.device)
     except ValueError as error:
         plan.wrong.append(f"random state of rank {rank}: {error}")
         return

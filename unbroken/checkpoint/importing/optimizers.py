@@ -83,11 +83,8 @@ def fitted(
             out_state[numbers[id(parameter)]] = _checked(
                 state[key], parameter, names[id(parameter)], wrong
             )
-    wrong += [
-        f"state for {key!r}, which is not a parameter of any group"
-        for key in list(state)[:20]
-        if key not in known
-    ]
+    strays = [key for key in state if key not in known]
+    wrong += [f"state for {key!r}, which is not a parameter of any group" for key in strays[:20]]
     is_builtin = type(optimizer).__module__.startswith("torch.")
     out_groups = [
         _options(number, group, kept, notes, wrong, is_builtin=is_builtin)

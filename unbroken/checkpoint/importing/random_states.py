@@ -11,11 +11,13 @@ _PYTHON_WORDS = 625
 _NUMPY_WORDS = 624
 
 
-def as_streams(saved: Any, device: str) -> dict[str, Any]:
+def as_streams(saved: Any, device: torch.device) -> dict[str, Any]:
     """Convert the contents of a Trainer's `rng_state.pth` for `RngState.write`.
 
     `saved` has "python" (`random.getstate()`), "numpy" (`numpy.random.get_state()`), "cpu" and
-    perhaps "cuda" (tensors). Raises ValueError if a state is missing or invalid.
+    perhaps "cuda" (tensors). With several processes, "cuda" is a list with each GPU's state.
+
+    Raises ValueError if a state is missing or invalid.
     """
     if not isinstance(saved, dict) or not {"python", "numpy", "cpu"} <= saved.keys():
         raise ValueError("python, numpy and cpu are not all there")
@@ -24,8 +26,12 @@ def as_streams(saved: Any, device: str) -> dict[str, Any]:
         "numpy": _numpy(saved["numpy"]),
         "torch": {"cpu": _torch(saved["cpu"])},
     }
-    if device != "cpu" and isinstance(saved.get(device), torch.Tensor):
-        state["torch"][device] = _bytes(saved[device])
+    of_device = None if device.type == "cpu" else saved.get(device.type)
+    if isinstance(of_device, list | tuple) and of_device:
+        # A process that saw only its own GPU has saved one state.
+        of_device = of_device[(device.index or 0) % len(of_device)]
+    if isinstance(of_device, torch.Tensor):
+        state["torch"][device.type] = _bytes(of_device)
     return state
 
 

@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 import msgspec
+import psutil
 from msgspec import Struct
 
 from unbroken.core.host.os import LocksUnsupported, memory_file, publish, try_lock
@@ -191,18 +192,12 @@ def try_loopback() -> str:
 
 def file_system(path: str) -> str:
     """Type of the file system that a path lies on."""
-    best, kind = "", ""
-    real = os.path.realpath(path)
-    with suppress(OSError), open("/proc/self/mounts", encoding="utf-8", errors="replace") as file:
-        for line in file:
-            words = line.split()
-            if len(words) < 3:
-                continue
-            mount = words[1].encode().decode("unicode_escape", errors="replace")
-            inside = real == mount or real.startswith(mount.rstrip("/") + "/")
-            if inside and len(mount) >= len(best):
-                best, kind = mount, words[2]
-    return kind
+    folder = os.path.realpath(path) + "/"
+    mounts = psutil.disk_partitions(all=True)
+    above = [one for one in mounts if folder.startswith(one.mountpoint.rstrip("/") + "/")]
+    # Of two mounts at one point, the later one is seen.
+    nearest = max(reversed(above), key=lambda one: len(one.mountpoint), default=None)
+    return "" if nearest is None else str(nearest.fstype)
 
 
 def try_writing(folder: str, clock: Clock, free_bytes: int) -> Trial:

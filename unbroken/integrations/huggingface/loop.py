@@ -22,11 +22,12 @@ from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Unsupported
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.log import logger
+from unbroken.data.batch_size import length_of
 from unbroken.data.failed import loaded
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, Roots, TrainingSetup
 from unbroken.integrations.best_model import keep_best_option, restore_for_trainer
-from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of
+from unbroken.integrations.hooks import do_nothing, has_user_hooks
 from unbroken.integrations.huggingface.kept_batch import TrainerBatch
 from unbroken.integrations.huggingface.own_checkpoint import save_own_checkpoint
 from unbroken.integrations.huggingface.state import SAVED_BY_NAME, WRAPPED, Progress, RankPart

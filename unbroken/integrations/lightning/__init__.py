@@ -23,12 +23,13 @@ from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused, Unsupported
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
+from unbroken.data.batch_size import length_of
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSetup
 from unbroken.integrations.best_model import keep_best_option, restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.gradients import PendingGradients, restore_gradients
-from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks, length_of
+from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks
 from unbroken.integrations.leaving import is_leaving, save_and_exit
 from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.lightning.datasets import ModuleDatasets

@@ -16,8 +16,8 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
+from unbroken.data.batch_size import length_of
 from unbroken.data.kept_batch import DealtBatchSampler, KeptBatch, StepSplit
-from unbroken.integrations.hooks import length_of
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.state.deepspeed.engine import is_engine

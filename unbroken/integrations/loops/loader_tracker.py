@@ -17,10 +17,9 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.options.permissions import Permission
 from unbroken.data.batch_copy import copy_batch, copy_containers
-from unbroken.data.batch_size import num_samples
+from unbroken.data.batch_size import length_of, num_samples
 from unbroken.data.failed import FailedBatch
 from unbroken.data.framework import FrameworkLoader
-from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.loader_methods import (
     ORIGINAL_ITERS,
     late_iter,

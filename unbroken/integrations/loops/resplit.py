@@ -43,8 +43,8 @@ from typing import Any, cast
 import msgspec
 
 from unbroken.core.errors import Refused
+from unbroken.data.batch_size import length_of
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.loader_registry import LOADERS

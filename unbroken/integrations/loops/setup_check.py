@@ -19,8 +19,8 @@ from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
 from unbroken.core.readable.amounts import abbreviate
+from unbroken.data.batch_size import length_of
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.saving import Capture
 from unbroken.integrations.loops.sites import SOURCES

@@ -296,6 +296,8 @@ def _immutable(node: list[Any]) -> Any:
             return datetime.fromisoformat(text)
         case ["timedelta", *numbers]:
             return timedelta(*numbers)
+        case ["flags", name, bits]:
+            return class_named(name, None)(bits)
         case ["member", name, member]:
             return class_named(name, None).__members__[member]
         case ["factory", name]:

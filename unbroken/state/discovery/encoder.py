@@ -332,6 +332,8 @@ def _immutable(value: Any) -> list[Any] | None:
         return ["datetime", value.isoformat()]
     if kind is timedelta:
         return ["timedelta", value.days, value.seconds, value.microseconds]
+    if issubclass(kind, enum.Flag) and value.name not in kind.__members__:  # several, or none
+        return ["flags", name_of(kind), value.value]
     if issubclass(kind, enum.Enum):
         return ["member", name_of(kind), value.name]
     if kind is type and value in FACTORIES.values():

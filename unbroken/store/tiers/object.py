@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import MissingExtra, Permanent, StoreError, Transient
 from unbroken.core.ports import Buffer, Clock, Nonces, SystemNonces, failpoint
 from unbroken.store.paths import is_inside
@@ -209,12 +210,13 @@ class ObjectTier:
 
     def _put_part(self, path: str, n: int, data: bytes) -> None:
         part = _part(path, n)
+        # A request that was given up may still arrive, with fewer lines for the same part.
+        mark = f"{self._writer}-{text_digest(data)[:16]}"
         try:
-            self._bucket.put_new(part, data, self._writer)
+            self._bucket.put_new(part, data, mark)
         except FileExistsError as error:
             # The part is ours if an earlier request, which was given up, has arrived after all.
-            is_ours = self._bucket.has_marks and self._bucket.is_ours(part, data, self._writer)
-            if not is_ours or self._bucket.read(part, 0, None)[0] != data:
+            if not (self._bucket.has_marks and self._bucket.is_ours(part, data, mark)):
                 raise Permanent(
                     f"{path}: another writer adds to it: part {n} is there already, and was left "
                     "as it is"

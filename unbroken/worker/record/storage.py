@@ -264,10 +264,12 @@ class Storage:
         self.is_sharing = True
         self._is_share_due = True
         if self._has_sharer.acquire(blocking=False):
-            with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
+            try:
                 threading.Thread(
                     target=self._share_while_due, name="unbroken-launch-record", daemon=True
                 ).start()
+            except RuntimeError:  # the interpreter is shutting down, or has no thread left
+                self._has_sharer.release()
 
     def _share_while_due(self) -> None:
         """Share until nothing is due. With the pause, a thousand new files cause few writes."""

@@ -384,3 +384,34 @@ def test_a_validation_that_reuses_the_name_loss_stays_out_of_the_journal(name, t
     _, losses = script.attached()
     stored = [bytes.fromhex(one["loss"]) for one in journal(script.run) if "loss" in one]
     assert stored == [struct.pack(">d", loss) for loss in losses]
+
+
+def test_a_sparse_gradient_that_is_still_accumulating_is_restored(tmp_path, runtime):
+    text = """
+        table = torch.nn.Embedding(6, 8, sparse=True)
+        slow = torch.optim.SparseAdam(table.parameters(), lr=0.1)
+        for step in range(10):
+            update(table(torch.randint(6, (4,))))
+            if step % 5 == 4:
+                slow.step()
+                slow.zero_grad()
+        result = table.weight.detach()
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=4)
+    assert script.attached() == script.plain() and not script.findings()
+
+
+def test_a_combination_of_flags_is_restored(tmp_path, runtime):
+    text = """
+        import re
+        seen, result = re.NOFLAG, []
+        for step in range(10):
+            update(torch.randn(4, 8))
+            seen = {1: re.I | re.M, 4: re.NOFLAG}.get(step, seen)
+            result.append(int(seen))
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=4)
+    script.attached(fail_after=4)
+    assert script.attached() == script.plain() and not script.findings()

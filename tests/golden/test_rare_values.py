@@ -1,0 +1,29 @@
+"""The stored forms of a combination of flags and of a sparse gradient."""
+
+import json
+import re
+from pathlib import Path
+
+import msgspec
+import torch
+
+from unbroken.core.journal.records import Piece
+from unbroken.integrations.gradients import restore_gradients
+from unbroken.state.discovery import decoder
+from unbroken.state.rebuild import rebuild
+
+GOLDEN = json.loads(Path(__file__).with_name("rare_values.json").read_text())
+
+
+def test_flags():
+    assert decoder._immutable(GOLDEN["flags"]) is re.IGNORECASE | re.MULTILINE
+
+
+def test_a_sparse_gradient_keeps_the_order_of_its_terms():
+    stored = bytes.fromhex(GOLDEN["gradients"])
+    pieces = msgspec.msgpack.decode(stored, type=list[tuple[Piece, bytes]])
+    saved = rebuild({piece.pointer: (piece, data) for piece, data in pieces}, "/gradients")
+    weight = torch.nn.Parameter(torch.zeros(4))
+    restore_gradients([torch.optim.SGD([weight])], saved)
+    assert weight.grad._values().tolist() == [1, 2, 3]
+    assert weight.grad.to_dense().tolist() == [2, 0, 4, 0]
