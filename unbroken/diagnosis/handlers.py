@@ -21,7 +21,7 @@ from types import CodeType, FrameType, TracebackType
 
 from unbroken.diagnosis.stacks import Frame
 
-_TRY_STAR: tuple[type[ast.Try], ...] = (getattr(ast, "TryStar", ast.Try),)
+_TRY_STAR: type[ast.Try] = getattr(ast, "TryStar", ast.Try)
 """A statement with `except*` has the fields of `ast.Try`. Python 3.10 has none."""
 
 _ENTRY_POINTS = ("unbroken/worker/script.py", "unbroken/worker/spawned.py")
@@ -105,7 +105,7 @@ def _blocks_around(code: CodeType, line: int) -> list[ast.Try | ast.With]:
     return [
         node
         for node in ast.walk(tree)
-        if isinstance(node, (ast.Try, ast.With, *_TRY_STAR))
+        if isinstance(node, (ast.Try, ast.With, _TRY_STAR))
         and node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0)
     ]
 
