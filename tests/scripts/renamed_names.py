@@ -31,8 +31,8 @@ ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "tests/scripts/unmodified/many_stacks.py"
 PACKAGE = str(ROOT / "unbroken") + os.sep
 LIBRARIES = ("torch", "transformers", "accelerate", "lightning", "torchmetrics")
-NOT_OF_LIBRARIES = {"_aliases", "_asdict", "_exit", "_fields", "_getframe", "_replace", "_thread"}
-"""Python's documented names, and a module of ours."""
+NOT_OF_LIBRARIES = {"_asdict", "_exit", "_fields", "_getframe", "_replace", "_thread"}
+"""Python's documented names."""
 
 STEPS, FAILS_AT = 8, 7
 FOCUS = {
@@ -171,7 +171,7 @@ def trial(stack, folder, name, modules, expected):
         with contextlib.suppress(Exception):
             __import__(f"unbroken.{module}")
     if in_child(lambda: attached(stack, folder, FAILS_AT)) is None:
-        return "ends the new job"
+        return "refused" if "errors.Refused: " in log.read_text() else "ends the new job"
     has_warned = re.search("without snapshots|no snapshots|not attached|not prot", log.read_text())
     second = in_child(lambda: attached(stack, folder))
     if second is None:

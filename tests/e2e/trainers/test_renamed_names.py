@@ -1,4 +1,4 @@
-"""No new job ends because a library has renamed a private name, and none fails at its restore."""
+"""If a library has renamed a private name, a new job runs unprotected or is refused at once."""
 
 import json
 import subprocess
@@ -18,9 +18,11 @@ def test_I23_each_name_that_a_job_uses_may_go(stack, tmp_path):
     assert done.returncode == 0, done.stderr
     outcomes = dict(map(json.loads, filter(lambda line: line[:2] == '["', done.stdout.split("\n"))))
     assert outcomes["_nothing_at_all"] == "protected"
-    assert "unprotected" in outcomes.values()
+    # A script that calls `follow` relies on our saves.
+    without = "refused" if stack == "follow" else "unprotected"
+    assert without in outcomes.values()
     assert {
         name: outcome
         for name, outcome in outcomes.items()
-        if not str(outcome).endswith("protected")
+        if outcome not in ("protected", "unprotected", without)
     } == {}, f"each trial has a log in {tmp_path}"
