@@ -35,7 +35,8 @@ def hide_secrets(text: str) -> str:
     """Return `text` with `HIDDEN` in place of each secret."""
     if len(text) < MIN_CHARS:
         return text
-    variables = (os.fsdecode(os.environb.get(name, b"")) for name in _secret_names(len(os.environ)))
+    # The launch record does not observe `os.environb`, so it takes no secret for an input.
+    variables = (os.fsdecode(os.environb.get(name, b"")) for name in _secret_names(*os.environb))
     values = {*variables, *_NAMED.findall(" ".join(sys.argv)), *_NAMED.findall(text)}
     for value in sorted(filter(_may_be_secret, values), key=len, reverse=True):
         text = text.replace(value, HIDDEN)
@@ -43,12 +44,9 @@ def hide_secrets(text: str) -> str:
 
 
 @functools.lru_cache(maxsize=1)
-def _secret_names(num_variables: int) -> list[bytes]:
-    """Return the variables that hold secrets. It looks again when some are added, as by a `.env`.
-
-    The launch record does not observe `os.environb`, so it does not take them for inputs.
-    """
-    return [name for name in os.environb if _SECRET_NAME.search(os.fsdecode(name))]
+def _secret_names(*names: bytes) -> list[bytes]:
+    """Return the variables among `names` that hold secrets."""
+    return [name for name in names if _SECRET_NAME.search(os.fsdecode(name))]
 
 
 def _may_be_secret(value: str) -> bool:

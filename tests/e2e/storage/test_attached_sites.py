@@ -75,7 +75,7 @@ def test_I13_a_sweep_with_unseeded_splits_ends_at_the_second_site_like_the_first
     launch(east, "bash job.sh").finish()
     job = launch(west, "bash job.sh", copy_to=url).finish()
     assert 0 < copied < 60 and job.output.startswith(f"step b {copied + 1} ")
-    assert results(west) == results(east) and "WARNING: this launch differs" not in job.errors
+    assert results(west) == results(east) and "this launch differs from" not in job.errors
     assert unbroken.open(west / "run-2").certify().grade != "inexact"
     for run in ("run", "run-2"):
         end_agent(west / run)

@@ -152,7 +152,7 @@ def test_markup_and_escape_characters_are_printed_literally(
     )
     assert r"\x1b[2J" in output_of("ls", tmp_path / "no\x1b[2J", code=3)
     logger.warning("a\x1b[2J\rb\nc")
-    assert capsys.readouterr().err == "unbroken: a\\x1b[2J\\rb\nc\n"
+    assert capsys.readouterr().err == "unbroken: WARNING: a\\x1b[2J\\rb\nc\n"
 
 
 @pytest.mark.long

@@ -46,7 +46,7 @@ def named_as_old(caplog, monkeypatch):
         versions = dict.fromkeys(old, "0.0.1")
         monkeypatch.setattr(library_changes, "installed", versions.get)
         script.attached()
-        return sorted({text.split()[1] for text in caplog.messages if "or newer" in text})
+        return sorted({text.split()[0] for text in caplog.messages if "or newer" in text})
 
     return run
 

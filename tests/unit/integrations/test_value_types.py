@@ -175,7 +175,7 @@ def test_an_object_that_the_set_up_lacks_is_created_or_named(said):
     for name, (make, read) in CREATED.items():
         assert (type(restored[name]), read(restored[name])) == (type(make(2)), 2), name
     objects.report_missing()
-    assert [text.split()[1] for text in said.messages] == [
+    assert [text.split()[0] for text in said.messages] == [
         "state.metric:",
         "state.optimizer:",
         "state.factory:",

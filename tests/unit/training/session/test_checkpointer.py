@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 from tests.rigs.agent_end import AgentEnd, HandClock, Said
 from tests.rigs.cost_clock import CLOCK
-from tests.rigs.drivers import driver_of
+from tests.rigs.idle_drivers import driver_of
 from tests.rigs.step_rank import CPU, stack_of
 from unbroken.core.errors import GaveUp, SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.journal.events import STOPPED

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from tests.rigs.drivers import driver_of
+from tests.rigs.idle_drivers import driver_of
 from tests.rigs.thread_exchange import all_ranks
 from tests.rigs.tiny_run import end_agent, loss_of, open_run, train
 from unbroken.agent.client import AgentClient

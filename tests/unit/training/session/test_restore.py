@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from torch import nn
 
 from tests.rigs.agent_end import AgentEnd, Said, flip_bit
-from tests.rigs.drivers import driver_of
+from tests.rigs.idle_drivers import driver_of
 from tests.rigs.stack_run import StackRun, items_of, plan_for
 from tests.rigs.step_rank import CPU, raw, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks

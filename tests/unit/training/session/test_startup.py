@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from tests.rigs.drivers import driver_of
+from tests.rigs.idle_drivers import driver_of
 from tests.rigs.step_rank import CPU, raw, stack_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.errors import EnvironmentChanged, LayoutMismatch, Refused
