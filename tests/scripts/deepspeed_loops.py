@@ -225,7 +225,7 @@ def job(loops, folder, loop, setup, batch=2, kill_in=0, attempt=0, raise_in=0, *
     copying.LARGE_BYTES = slots.LARGE_BYTES = (
         64  # so that these small tensors take the paths of large ones
     )
-    assert deepspeed.__version__.startswith("0.16.") == ("oldest" in setup)
+    assert deepspeed.__version__.startswith("0.19.") == ("oldest" in setup)
     options = {"lose_at_most": "1 step"} | options
     try:
         engine = loops[loop](
