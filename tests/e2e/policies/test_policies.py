@@ -225,6 +225,7 @@ def before(step):
     assert (certificate(job).final_step, certificate(job).certified) == (8, True), job.stderr
 
 
+# The sleep keeps a broken replica's other rank alive for a second before it exits.
 SLOW_EXIT = """
 from unbroken.training.run_loop.policies import membership
 membership.REPLICA_EXIT_S = 60
