@@ -20,6 +20,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.state.flatten import flatten, view
 from unbroken.state.parts import Parts
 from unbroken.training.own_loops.held.held_state import HeldState
+from unbroken.training.own_loops.held.record import decode_record
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.data import DataSketcher, Sketch
 from unbroken.training.own_loops.identity.job import Identity, Job, JobCheck
@@ -160,3 +161,7 @@ if __name__ == "__main__":
     write_selection()
     write()
     write_dataset()
+
+
+def test_the_count_of_added_hooks_is_read():
+    assert decode_record(b"\x81\xa5hooks\x81\xachooks.lambda\x01").hooks == {"hooks.lambda": 1}

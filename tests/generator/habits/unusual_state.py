@@ -143,3 +143,16 @@ habit(
     """,
     epoch="evaluator.evaluate(model)",
 )
+habit(
+    "state",
+    "hook_for_each_epoch",
+    2,
+    "RigL",
+    needs="epochs",
+    build="handles = []",
+    epoch_start="""
+    while handles:
+        handles.pop().remove()
+    handles.append(next(model.parameters()).register_hook(lambda grad: grad / (1 + epoch)))
+    """,
+)

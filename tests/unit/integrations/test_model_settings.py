@@ -1,4 +1,4 @@
-"""A setting of a library's model that a callback has changed comes back after a restart (I24)."""
+"""What a callback changes in the settings of a model or trainer survives a restart (I24)."""
 
 from contextlib import nullcontext
 
@@ -23,6 +23,7 @@ def train(folder, run, crash_at=None, **settings):
                 model.config.summary_first_dropout = 0.5
                 model.generation_config.max_new_tokens = 7
                 model.transformer.drop.p = 0.5
+                args.max_grad_norm = 0.01
 
         def on_step_begin(self, args, state, control, **_):
             if state.global_step == crash_at:

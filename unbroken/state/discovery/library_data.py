@@ -3,7 +3,7 @@
     scores = pandas.DataFrame(0.0, index=names, columns=["total"])
     scores.loc[name, "total"] += loss
 
-This covers pandas' tables, OmegaConf's settings, a transformers model's `config`, sparse tensors,
+This covers pandas' tables, OmegaConf's settings, those of transformers, sparse tensors,
 and the arrays that no tensor can share, such as those of text. The audit compares their *stamps*. A
 snapshot holds the *parts* of a changed or new one, which are ordinary values for the encoder. The
 names in the parts are stored.
@@ -25,7 +25,7 @@ from unbroken.state import packing
 
 _TABLES = ("DataFrame", "Series")
 _SETTINGS = ("DictConfig", "ListConfig")
-_MODEL_SETTINGS = ("PreTrainedConfig", "PretrainedConfig", "GenerationConfig")
+_MODEL_SETTINGS = ("PreTrainedConfig", "PretrainedConfig", "GenerationConfig", "TrainingArguments")
 _MAX_SETTING_ITEMS = 256
 """A longer list or dict in a model's settings, such as its labels, is not watched."""
 

@@ -75,7 +75,7 @@ NO_PARENT = ""
 
 _TORCH_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
-_SETTINGS_OF_MODELS = ("config", "generation_config")
+_SETTINGS = ("config", "generation_config", "args")
 
 _LOOP_COUNTERS = ("_", "epoch")
 """The usual variables of `for ... in run.epochs(3)`. A restart sets them, so they are no loss."""
@@ -184,6 +184,8 @@ class HeldGraph(ObjectGraph):
         self._visit_trained(parts.models)
         for name, root in roots.objects.items():
             self.add(name, root)
+            if has_dict(type(root)):
+                self._watch_settings(name, root)
         self.walk()
         if roots.follows_code:
             self.ignored_ids.update(_ids_of_extras([parts.extras, parts.rank_extras]))
@@ -541,9 +543,7 @@ class HeldGraph(ObjectGraph):
         self.owners[path].has_caches = bool(module._non_persistent_buffers_set)
         if kept := _names_of_kept_tensors(module) | _options_of(module):
             self._watched_library_names[id(module)] = kept
-        for name in _SETTINGS_OF_MODELS:
-            if is_settings_class(type(settings := vars(module).get(name))):
-                self.unreadable[f"{path}.{name}"] = settings
+        self._watch_settings(path, module)
         if origins.is_library_class(cls, self._libraries) and not origins.is_algorithm_class(cls):
             # In a library's module, watch only `kept` and what the script has added. Hooks and
             # DeepSpeed ("ds_") add attributes of their own, and more of them during training.
@@ -554,6 +554,13 @@ class HeldGraph(ObjectGraph):
                 return
             self._only_names[id(module)] = added
         super().visit(path, module)
+
+    def _watch_settings(self, path: str, holder: Any) -> None:
+        """Leave a model's `config` or a trainer's `args` to the audit, which saves only edits."""
+        attributes = object.__getattribute__(holder, "__dict__")
+        for name in _SETTINGS:
+            if is_settings_class(type(settings := attributes.get(name))):
+                self.unreadable[f"{path}.{name}"] = settings
 
     def _wraps_trained_module(self, path: str, module: nn.Module) -> bool:
         """Return True for a wrapper such as DDP, which has a trained module as `module`."""

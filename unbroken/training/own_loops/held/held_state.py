@@ -20,6 +20,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
+from itertools import filterfalse
 from typing import Any
 
 import msgspec
@@ -37,6 +38,7 @@ from unbroken.state.rebuild import Pieces
 from unbroken.state.training_state import HELD, RANK_HELD
 from unbroken.state.walks import unchanging
 from unbroken.training.own_loops.held import messages
+from unbroken.training.own_loops.held.added_hooks import AddedHooks
 from unbroken.training.own_loops.held.changes import TensorChangeDetector, form_of, hashes_of
 from unbroken.training.own_loops.held.counters import LibraryCounters
 from unbroken.training.own_loops.held.graph import HeldGraph
@@ -97,6 +99,8 @@ class HeldState:
         self._entries_before_hooks = InitialEntries(graph)
         given = roots()
         self._counters = LibraryCounters({**given.named(), **graph.objects}, given.ignored_ids)
+        self._hooks = AddedHooks(parts.models)
+        self._lacks_hooks = False
         initial = graph.readable_tensors()
         self._reshardable: set[str] = set()
         if sharded.is_sharded(parts.models):
@@ -131,6 +135,8 @@ class HeldState:
     @property
     def lacks_loss(self) -> LacksLoss | None:
         """If the restored snapshot lacks training state, a test for older ones that are whole."""
+        if self._lacks_hooks:
+            return _is_from_before_hooks
         return _is_whole if self._record.lost_data else None
 
     def objects(self) -> dict[str, Any]:
@@ -159,6 +165,7 @@ class HeldState:
         self._is_scanning = False
         self._selection = None
         self._counters = LibraryCounters({}, ())
+        self._hooks = AddedHooks({})
         self._script_tensors.close()
 
     @unchanging()
@@ -259,6 +266,7 @@ class HeldState:
             lost_data=sorted(selection.lost_data),
             audited=audited_changes(graph, self._variables.names),
             counters=self._counters.read(),
+            hooks=self._hooks.read(),
             has_container_attributes=bool(graph.container_attributes),
         )
         self._reporter.report(self._record.lost, self._stored.by_name)
@@ -354,7 +362,9 @@ class HeldState:
             audited = restore_audited(
                 selection.graph, self._record.audited, self._variables.names, self._device
             )
-        differing = [*restorer.differing, *audited.lost]
+        hooks = list(filterfalse(self._variables.leaves, self._hooks.differing(self._record.hooks)))
+        self._lacks_hooks = bool(hooks)
+        differing = [*restorer.differing, *audited.lost, *hooks]
         # After a resize, the record describes another rank's share.
         lost = [*self._record.lost_data, *(() if self._is_resharded else differing)]
         # If an engine such as Megatron divides the model, even a running loss is stored per rank.
@@ -404,6 +414,10 @@ class HeldState:
 
 def _is_whole(older: OlderCheckpoint) -> bool:
     return not decode_record(older.read("held") or b"").lost_data
+
+
+def _is_from_before_hooks(older: OlderCheckpoint) -> bool:
+    return _is_whole(older) and not decode_record(older.read("held") or b"").hooks
 
 
 def _parameters_outside_models(parts: Parts) -> dict[str, torch.Tensor]:

@@ -98,6 +98,8 @@ class Record(msgspec.Struct, omit_defaults=True):
         audited: The changes beyond the limits of the walk. See `discovery.audited_changes`.
         counters: By path, the integer counters in library objects that have changed. A restart does
             not restore them, and is not verified if its own counters differ.
+        hooks: By name, how many of the script's hooks training has added to the models, or removed.
+            A restart that has other numbers stops.
         has_container_attributes: Whether the script has subclasses of dict, list, deque or set
             whose attributes were searched too. Older versions did not search those attributes.
         saved, copies: The first format's counterparts of `changes`, by path.
@@ -114,6 +116,7 @@ class Record(msgspec.Struct, omit_defaults=True):
     lost_data: list[str] = []
     audited: bytes = b""
     counters: dict[str, int] = {}
+    hooks: dict[str, int] = {}
     has_container_attributes: bool = False
     saved: dict[str, FirstFormatValue] = {}
     copies: dict[str, FirstFormatCopy] = {}

@@ -1,0 +1,61 @@
+"""A restart that lacks a hook which training had added never trains on without it."""
+
+import os
+from unittest import mock
+
+import pytest
+
+from tests.rigs.scripts_in_process import Script
+
+MASK = "model[0].weight.register_hook(lambda gradient: gradient * torch.eye(16, 8))"
+SCALE = "model[0].register_forward_hook(lambda module, inputs, output: output / 2)"
+
+
+def script_of(folder, *, set_up="", epoch="pass", step="pass"):
+    return Script(
+        folder,
+        f"""
+{set_up}
+for epoch in range(3):
+    {epoch}
+    for number in range(5):
+        {step}
+        update(torch.randn(4, 8))
+""",
+    )
+
+
+@pytest.mark.parametrize(
+    ("set_up", "change"),
+    [("", MASK), ("", SCALE), (f"handles = [{SCALE}]", "model[0]._forward_hooks.clear()")],
+    ids=["gradient", "forward", "removed"],
+)
+def test_a_restart_that_skips_the_change_stops(tmp_path, set_up, change):
+    script = script_of(tmp_path, set_up=set_up, step=f"if (epoch, number) == (0, 1): {change}")
+    script.attached(fail_after=12, every=1)
+    assert "hooks.lambda could not be restored" in script.refusal()
+
+
+def test_a_hook_that_only_watches_can_be_left_to_the_script(tmp_path):
+    watch = "model[0].register_forward_hook(lambda *_: None)"
+    script = script_of(tmp_path, step=f"if (epoch, number) == (0, 1): {watch}")
+    script.attached(fail_after=12, every=1)
+    with mock.patch.dict(os.environ, UNBROKEN_VARIABLES="-hooks.lambda"):
+        assert script.attached() == script.plain() and not script.findings()
+
+
+@pytest.mark.parametrize(
+    "where",
+    [
+        {"set_up": MASK},
+        {"epoch": f"model[0]._forward_hooks.clear(); {SCALE}"},
+        {"step": f"model[0]._forward_hooks.clear(); {SCALE}"},
+    ],
+    ids=["in the set-up", "in each epoch", "in each step"],
+)
+def test_a_hook_that_the_restart_adds_again_is_no_loss(tmp_path, where):
+    script = script_of(tmp_path, **where)
+    expected = script.plain()
+    script.attached(fail_after=4, every=1)
+    script.attached(fail_after=9, every=1)
+    assert script.attached() == expected and not script.findings()
