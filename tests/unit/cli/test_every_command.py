@@ -180,7 +180,9 @@ def test_a_job_reports_its_error_in_an_ascii_locale(tmp_path, flags):
     assert re.search(r"failed at .*\.py:7.*OSError: \\u6837", printed), printed
     uses = [["status", "run"], ["report", "run" if flags else "logs"]]
     _, printed = in_ascii_locale("-c", EACH_COMMAND, json.dumps(uses), cwd=tmp_path)
-    assert "Traceback" not in printed and "OSError: \\u6837" in printed, printed
+    # The job's last lines have its own traceback.
+    assert all(path.endswith("train.py") for path in re.findall(r'File "(.*?)"', printed)), printed
+    assert "OSError: \\u6837" in printed, printed
 
 
 @pytest.mark.long
