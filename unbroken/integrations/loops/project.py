@@ -39,7 +39,8 @@ _BACKWARD = b"backward("
 _STEP = re.compile(rb"(?:opt|scaler)\w*\.step\(")
 
 _TRAINER = re.compile(
-    rb"\b(?:transformers|trl|\w*lightning|pl|L)\.\w*Trainer\b|\bLightning(?:Module|CLI)\b"
+    rb"\b(?:transformers|trl|\w*lightning|pl|L)\.\w*Trainer\(|LightningCLI\("
+    rb"|class \w+\([^)]*\b(?:LightningModule|transformers\.\w*Trainer)\b"
     rb"|from (?:\w*transformers|trl|\w*lightning)\S* import (?:\([^)]*|.*)Trainer\b"
     rb"|(?:from|import) (?:megatron\.training|torchtitan|verl)\b"
 )

@@ -6,7 +6,7 @@ from unbroken.integrations.loops import project
 
 LOOP = "def fit():\n    for batch in loader:\n        loss.backward()\n        optimizer.step()\n"
 FILES = {
-    "site-packages/fitter/__init__.py": "",
+    "site-packages/fitter/__init__.py": "# It works without a LightningModule or an L.Trainer.",
     "site-packages/fitter/deep/engine.py": LOOP,
     "site-packages/layers/__init__.py": (
         "def update():\n    loss.backward()\n    optimizer.step()\n"
@@ -72,6 +72,7 @@ def test_the_flag_adds_a_package_that_has_a_trainer_too(write, monkeypatch):
         ("import lightning as L\nclass Net(L.LightningModule): ...\n" + LOOP, True),
         ("import tuner", True),
         ("import on_trainer", False),
+        ("import lightning as L\nclass Net(Mixin, L.LightningModule): ...", False),
         ("import pytorch_lightning as pl\npl.Trainer().fit(net)", False),
         ("from transformers import Trainer\nclass Own(Trainer):\n def f(s): s.backward()", False),
         ("from megatron.training import pretrain", False),
