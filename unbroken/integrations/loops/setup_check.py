@@ -30,9 +30,9 @@ MAX_NAMED = 50
 """The most variables that one warning lists."""
 
 CANNOT_BE_SAVED = (
-    "{} cannot be saved, so a restart may change the result. UNBROKEN_VARIABLES=NAME saves all "
-    "attributes of an object from before the loop, and UNBROKEN_VARIABLES=-NAME leaves a variable "
-    "to the script. Otherwise create it at the start of each epoch"
+    "{paths} cannot be saved, so a restart {effect}. UNBROKEN_VARIABLES=NAME saves all attributes "
+    "of an object from before the loop, and UNBROKEN_VARIABLES=-NAME leaves a variable to the "
+    "script. Otherwise create it at the start of each epoch"
 )
 
 UNWATCHED = (
@@ -152,11 +152,14 @@ class SetupCheck:
         if new and process_rank() == 0:
             logger.info(UNWATCHED.format(abbreviate(new, limit=MAX_NAMED)))
 
-    def report_lost(self, paths: Sequence[str], *, is_silent: bool = False) -> None:
+    def report_lost(
+        self, paths: Sequence[str], *, is_silent: bool = False, stops: bool = False
+    ) -> None:
         """Warn of objects that cannot be saved, once for each path.
 
         Under `unbroken check`, the paths are also written to a file for its report. With
-        `is_silent`, nothing is logged, because the caller has a message of its own.
+        `is_silent`, nothing is logged, because the caller has a message of its own. `stops` means
+        that training is known to depend on them.
         """
         new = [path for path in paths if path not in self._reported]
         self._reported.update(new)
@@ -164,7 +167,8 @@ class SetupCheck:
             with open(trial.unsaved_file, "a", encoding="utf-8") as file:
                 file.write("".join(f"{path}\n" for path in new))
         if new and not is_silent and process_rank() == 0:
-            logger.warning(f"{CANNOT_BE_SAVED.format(abbreviate(new, limit=MAX_NAMED))}")
+            effect = "would stop" if stops else "may change the result"
+            logger.warning(CANNOT_BE_SAVED.format(paths=abbreviate(new, MAX_NAMED), effect=effect))
 
 
 def _sizes_of(loader: Any) -> dict[str, int]:

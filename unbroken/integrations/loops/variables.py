@@ -84,6 +84,7 @@ class LoopVariables:
         warned = [path for path in position.lost if path in self._unrestorable.names | late]
         self.setup_check.report_lost(warned, is_silent=True)
         self.setup_check.note_unwatched([one for one in position.lost if one in self._graph.lost])
+        self.setup_check.report_lost(position.lost_data, stops=True)
         self.setup_check.report_lost(position.lost)
         return {
             "position": msgspec.msgpack.encode(position),

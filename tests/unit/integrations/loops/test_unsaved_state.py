@@ -149,7 +149,7 @@ def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
     """
     script = Script(tmp_path, text)
     script.attached(fail_after=8)
-    assert "WARNING: optimizer cannot be saved" in capsys.readouterr().err
+    assert "WARNING: optimizer cannot be saved, so a restart would stop" in capsys.readouterr().err
     assert "optimizer could not be restored" in script.refusal() and not script.num_updates
 
 
