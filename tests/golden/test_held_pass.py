@@ -1,6 +1,7 @@
 """A stored run whose loader is read through a library's object, which has renewed its pass.
 
-Its `/layout` is one JSON text. `python -m tests.golden.test_held_pass` wrote held_pass.
+Its loop has built a new optimizer, and its `/layout` is one JSON text.
+`python -m tests.golden.test_held_pass` wrote held_pass.
 """
 
 import shutil
@@ -27,8 +28,10 @@ class Endless:
 ''')
 batches, result = Endless(DataLoader(range(12), 3, shuffle=True)), []
 for step in range(11):
-    result.append(next(batches).tolist())
+    if step == 2:
+        optimizer = torch.optim.Adam(model.parameters())
     update(torch.zeros(2, 8))
+    result.append([next(batches).tolist(), int(optimizer.state[model[0].bias]["step"])])
 """
 
 

@@ -1,4 +1,4 @@
-"""Loops that call `next` on an iterator which something renews, and loops beside the training."""
+"""Loops that renew an iterator or an optimizer, and loops beside the training."""
 
 from tests.generator.catalogue import habit
 from tests.generator.habits.loops import OWN_LOOP
@@ -85,5 +85,16 @@ habit(
             probe(data[:, :4]).square().mean().backward()
             prober.step()
         Path(out, "probe.txt").write_text(str(probe.weight.tolist()))
+    """,
+)
+habit(
+    "state",
+    "replaces_its_optimizer",
+    3,
+    "fine-tuning scripts that unfreeze a backbone",
+    needs="epochs",
+    epoch_start="""
+    if epoch == 1:
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.003)
     """,
 )

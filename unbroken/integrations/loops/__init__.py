@@ -117,6 +117,7 @@ Saving and restoring:
     iterator_factory         avoids a long replay, if the script keeps its data position itself
     iterator_stubs           replaces unsaved parts of an iterator that is about to be discarded
     new_loaders              loaders that the loop builds during training
+    new_optimizers           optimizers that it builds
     resplit                  converts a position to another number of ranks or batch size
     upgrade                  what the runs of earlier releases need
     rank_drift               recovers after one rank has left out a batch

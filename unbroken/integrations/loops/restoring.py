@@ -23,6 +23,7 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 import torch
+from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
 from unbroken.core.interpreter.restore_parts import restore_value
@@ -348,10 +349,20 @@ class Restorer(InitialEntriesDecoder):
         return super().value(node, live)
 
     def new(self, number: int, content: list[Any], live: Any) -> Any:
-        """Create an object that the loop had built. This override adds loaders and their parts."""
+        """Create an object that the loop had built. This override adds loaders and optimizers."""
         match content:
             case ["collator", name]:
                 return COLLATORS[name]
+            case ["optimizer", name, attributes]:
+                cls = class_named(name, live)
+                if not issubclass(cls, Optimizer):
+                    raise Missing
+                # If the start of the epoch has made it again, a scheduler may refer to that one.
+                optimizer = self._built[number] = (
+                    live if self._claim(live, cls) else cls.__new__(cls)
+                )
+                optimizer.__setstate__(self.value(attributes, ABSENT))
+                return optimizer
             case ["data", name, path, attributes]:
                 cls = self.graph.objects.get(path) or class_named(name, live)
                 if not is_data_class(cls):

@@ -8,6 +8,7 @@ adds the following to the nodes of `state.discovery.encoder`:
     ["cursor", index, count, path, origin]    an iterator, from which `count` items were taken
     ["pass", loader]                          a loader's iterator that no cursor counts
     ["data", class name, path, attributes]    a loader, dataset or sampler that the loop has built
+    ["optimizer", class name, attributes]     an optimizer that the loop has built
     ["collator", name]                        one of torch's default collate functions
     ["dropped", path]                         an unsaved attribute of an iterator that was replaced
 
@@ -33,6 +34,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from unbroken.integrations.loops import new_optimizers
 from unbroken.integrations.loops.cursors import Cursor, is_raw_iterator
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.iterator_stubs import DroppedPart
@@ -169,7 +171,11 @@ class Capture:
 
 
 def capture(
-    graph: LoopGraph, frames: list[dict[str, Any]], remade_ids: Container[int] | None = None
+    graph: LoopGraph,
+    frames: list[dict[str, Any]],
+    remade_ids: Container[int] | None = None,
+    *,
+    is_snapshot: bool = False,
 ) -> Capture:
     """Encode the variables of each frame, and the changes to the set-up's objects.
 
@@ -180,8 +186,10 @@ def capture(
         frames: The live variables of each frame, from the outermost.
         remade_ids: The ids of the objects that a restart creates again by itself. If given, all
             other loaders that the loop has built are saved too.
+        is_snapshot: Include the state of the optimizers that the loop has built. The start of an
+            epoch does without, or it would keep a replaced optimizer's memory for that epoch.
     """
-    encoder = LoopEncoder(graph, remade_ids)
+    encoder = LoopEncoder(graph, remade_ids, is_snapshot=is_snapshot)
     data = {
         "frames": [
             encoder.variables(variables, {} if depth else graph.variables)
@@ -222,7 +230,9 @@ def lost_paths(captured: Capture, remade_ids: Container[int]) -> list[str]:
     """
     by_container = defaultdict(list)
     for path, value in captured.unsaved.items():
-        if id(value) not in remade_ids:
+        # The start of the epoch makes an optimizer again, but not what it has learnt since.
+        has_moments = kind_of(value) is Kind.OPTIMIZER and bool(getattr(value, "state", None))
+        if id(value) not in remade_ids or has_moments:
             by_container[_FINAL_INDEX.sub("", path)].append(path)
     lost = []
     for container, paths in by_container.items():
@@ -238,8 +248,11 @@ class LoopEncoder(InitialEntriesEncoder):
 
     graph: LoopGraph
 
-    def __init__(self, graph: LoopGraph, remade: Container[int] | None) -> None:
+    def __init__(
+        self, graph: LoopGraph, remade: Container[int] | None, *, is_snapshot: bool = True
+    ) -> None:
         super().__init__(graph)
+        self._is_snapshot = is_snapshot
         self._remade_ids = remade
         self._is_in_loader = False
         self._num_unsavable = 0
@@ -335,6 +348,8 @@ class LoopEncoder(InitialEntriesEncoder):
         cls: Any = type(value)
         if cls is DroppedPart:  # reading its attributes would count as a use by the script
             return None
+        if kind_of(value) is Kind.OPTIMIZER:
+            return self._optimizer(path, value, depth)
         was_in_loader = self._is_in_loader
         if was_in_loader:
             for name, function in COLLATORS.items():
@@ -357,6 +372,17 @@ class LoopEncoder(InitialEntriesEncoder):
             self._unsaved_parts.append(UnsavedPart(node, path))
         elif is_raw_iterator(value):
             self.held_iterators.append(UnsavedPart(node, path))
+        return node
+
+    def _optimizer(self, path: str, optimizer: Any, depth: int) -> list[Any] | None:
+        """Encode an optimizer by its attributes. If one cannot be saved, it counts as lost."""
+        attributes = new_optimizers.attributes_of(optimizer, with_state=self._is_snapshot)
+        if attributes is None:
+            return None
+        num_before = len(self.unsaved)
+        node = ["optimizer", name_of(type(optimizer)), self.value(path, attributes, depth)]
+        if len(self.unsaved) > num_before:
+            self.unsaved[path] = optimizer
         return node
 
     def _iterator(self, path: str, value: Any, depth: int) -> list[Any] | None:

@@ -110,17 +110,20 @@ class LoopVariables:
             "stop": root.stop,
         }
 
-    def capture(self, live: Names, audit_s: float = SNAPSHOT_S) -> Capture:
+    def capture(self, live: Names, *, is_snapshot: bool = True) -> Capture:
         """Encode the variables of all frames. `live` names those of the innermost frame."""
         remade = {identity for level in self._levels for identity in level.remade}
-        now = capture(self._graph, Stack(self._levels, live).read(), remade)
+        now = capture(
+            self._graph, Stack(self._levels, live).read(), remade, is_snapshot=is_snapshot
+        )
+        audit_s = SNAPSHOT_S if is_snapshot else _TOP_AUDIT_S
         if audited := audited_changes(self._graph, self._graph.is_saved_elsewhere, audit_s):
             now.data["audited"] = audited
         return now
 
     def remember_top(self, level: Level, streams: RngState) -> None:
         """Record the state at the start of an outer iteration, to which a restart goes first."""
-        level.top = self.capture(level.live_at_head, _TOP_AUDIT_S)
+        level.top = self.capture(level.live_at_head, is_snapshot=False)
         if level is self._levels[0]:
             for factory in filter(None, (cursor.factory for cursor in level.top.cursors)):
                 factory.outer_bookmarks = factory.bookmarks

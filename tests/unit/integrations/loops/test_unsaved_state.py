@@ -140,11 +140,12 @@ def test_I34_an_edit_that_leaves_the_steps_equal_is_not_inexact(tmp_path):
     )
 
 
-def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
+def test_a_new_optimizer_with_a_hook_is_named(tmp_path, capsys):
     text = """
         for step in range(15):
             if step == 4:
                 optimizer = torch.optim.Adam(model.parameters())
+                optimizer.register_step_pre_hook(lambda *_: None)
             update(torch.randn(4, 8))
     """
     script = Script(tmp_path, text)
