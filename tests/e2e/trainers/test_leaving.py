@@ -196,7 +196,7 @@ def test_each_kind_of_peft_model_is_exported_as_an_adapter_with_its_logits(tmp_p
         kind for kind, found in kinds.items() if "peft_state_dict.safetensors" in found["files"]
     }
     assert whole == {"wrapped", "unnamed base", "p-tuning"}
-    assert "unbroken leave" in kinds.pop("p-tuning")["notes"][0]
+    assert "unbroken leave" in kinds.pop("p-tuning")["notes"][-1]
     assert "reference/adapter_config.json" in kinds["two"]["files"]
     for kind, found in kinds.items():
         assert found["is_trained"] and found["is_equal"] and not found["missing"], (kind, found)

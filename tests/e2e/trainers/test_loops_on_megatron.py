@@ -66,7 +66,9 @@ def test_a_stored_run_resumes(tmp_path, golden, step, ranks, optimizer):
     plain = start(tmp_path / "plain", *layout).finish()
     shutil.copytree(ROOT / "tests/golden/pieces" / golden, tmp_path / "job/run")
     job = start(tmp_path / "job", *layout, attach=["--loops"]).finish()
-    assert f"Resumed from step {step} " in job.errors and "unbroken: WARNING" not in job.errors
+    assert f"Resumed from step {step} " in job.errors
+    warnings = [line for line in job.errors.splitlines() if "unbroken: WARNING" in line]
+    assert all("may differ: environment/" in line for line in warnings), "older libraries wrote it"
     got, expected = (ast.literal_eval((one.folder / "out-0").read_text()) for one in (job, plain))
     assert got == pytest.approx(expected, abs=1e-3)
 

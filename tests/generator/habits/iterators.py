@@ -93,7 +93,7 @@ habit(
     3,
     "fine-tuning scripts that unfreeze a backbone",
     needs="epochs",
-    epoch_start="""
+    shuffle="""
     if epoch == 1:
         optimizer = torch.optim.Adam(model.parameters(), lr=0.003)
     """,

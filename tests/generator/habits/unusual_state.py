@@ -150,7 +150,7 @@ habit(
     "RigL",
     needs="epochs",
     build="handles = []",
-    epoch_start="""
+    shuffle="""
     while handles:
         handles.pop().remove()
     handles.append(next(model.parameters()).register_hook(lambda grad: grad / (1 + epoch)))
