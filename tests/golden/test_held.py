@@ -163,5 +163,12 @@ if __name__ == "__main__":
     write_dataset()
 
 
+def test_replaced_layers_and_unfrozen_tensors_are_read():
+    record = decode_record(
+        b"\x82\xadrequires_grad\x81\xa5scale\xc3\xa6layers\x81\xa7model.1\xa6ReLU()"
+    )
+    assert (record.requires_grad, record.layers) == ({"scale": True}, {"model.1": "ReLU()"})
+
+
 def test_the_count_of_added_hooks_is_read():
     assert decode_record(b"\x81\xa5hooks\x81\xachooks.lambda\x01").hooks == {"hooks.lambda": 1}

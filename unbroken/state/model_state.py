@@ -117,7 +117,8 @@ class ModelState:
         self._with_state_dict = {key: model for key, model in models.items() if key not in flat}
         self._known_modules = set(self.modules())
         self._lazy = {
-            module: (type(module), _describe(module)) for module in self.lazy_modules().values()
+            module: (type(module), describe_module(module))
+            for module in self.lazy_modules().values()
         }
         buffers = self._registered("buffers")
         self._transient = {
@@ -199,7 +200,7 @@ class ModelState:
         if len(self._with_state_dict) < len(self.models):
             return {name: sharded.class_name(module) for name, module in self.modules().items()}
         return {
-            name: self._lazy[module][1] if module in self._lazy else _describe(module)
+            name: self._lazy[module][1] if module in self._lazy else describe_module(module)
             for name, module in self.modules().items()
         }
 
@@ -707,7 +708,8 @@ def _optional(pieces: Pieces, pointer: str) -> Any:
     return rebuild(pieces, pointer) if pointer in pieces else ()
 
 
-def _describe(module: nn.Module) -> str:
+def describe_module(module: nn.Module) -> str:
+    """Return the class and the options of a module, such as "Dropout(p=0.1, inplace=False)"."""
     return f"{sharded.class_name(module)}({module.extra_repr()})"
 
 

@@ -46,6 +46,13 @@ def unwrapped(optimizer: Any) -> Any:
     return optimizer
 
 
+class UnnamedParameter(TypeError, ValueError):
+    """An optimizer holds a parameter that a restart could not find.
+
+    When a run is opened, that is a wrong argument. Later, it is a value that cannot be stored.
+    """
+
+
 def members(optimizer: Optimizer) -> dict[str, Optimizer]:
     """Return the optimizer under "", and every optimizer that it holds under its attribute path."""
     found = [("", optimizer)]
@@ -126,7 +133,7 @@ class OptimizerState:
     def order(self, path: str = "") -> list[list[str]]:
         """Return the parameter names of each group, in the optimizer's order.
 
-        Raises ValueError for a parameter of no model.
+        Raises UnnamedParameter.
         """
         for i, group in enumerate(self._optimizer.param_groups):
             if any(
@@ -134,7 +141,7 @@ class OptimizerState:
                 for p in group["params"]
             ):
                 label = f"optimizer {self._key!r}" if self._key else "the optimizer"
-                raise ValueError(
+                raise UnnamedParameter(
                     f"{label}, group {i}, holds a parameter that is not in model=: pass its "
                     "module too, as model={...}"
                 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -16,13 +16,22 @@ from unbroken.state.rebuild import Pieces
 from unbroken.state.stages import Stages
 
 
+class OutsideModels(Protocol):
+    """The optimized parameters that are in no model, by name."""
+
+    def read(self) -> dict[str, torch.Tensor]: ...
+
+    def join(self, paths: Iterable[str]) -> None: ...
+
+
 class Held(Protocol):
     """State that a trainer holds without having registered it.
 
     `training.own_loops.held` implements this.
     """
 
-    optimized: dict[str, torch.Tensor]
+    @property
+    def outside_models(self) -> OutsideModels: ...
 
     def items(self) -> list[Item]: ...
 

@@ -145,7 +145,7 @@ class TrainingState:
     @property
     def outside_models(self) -> dict[str, torch.Tensor]:
         """The optimized parameters that belong to no model, such as those of a trainer's loss."""
-        return {} if self.parts.held is None else self.parts.held.optimized
+        return {} if self.parts.held is None else self.parts.held.outside_models.read()
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Return each initialized parameter once, by its first name, in registration order."""
@@ -469,6 +469,9 @@ class TrainingState:
             run_hooks=is_trained,
         )
         self.models.restore_options(naming.module_options or {})
+        if self.parts.held is not None:
+            for groups in naming.optimizer_order.values():
+                self.parts.held.outside_models.join(name for group in groups for name in group)
         optimizers = self.optimizer_views()
         for key, optimizer in optimizers.items():
             optimizer.restore(pieces, naming.optimizer_order.get(key, []))

@@ -102,8 +102,12 @@ def is_from_local_class(code: Any) -> bool:
     if not is_function and not issubclass(type(code), type):
         return False
     _, is_local, name = code.__qualname__.rpartition("<locals>.")
-    is_library = _package_of(code) in LIBRARIES or _package_of(code) in _FRAMEWORKS
-    return bool(is_local) and not is_library and ("." in name or not is_function)
+    return bool(is_local) and not is_from_library(code) and ("." in name or not is_function)
+
+
+def is_from_library(code: Any) -> bool:
+    """Return True for a class or function of Python, PyTorch, a training framework or a tracker."""
+    return _package_of(code) in LIBRARIES or _package_of(code) in _FRAMEWORKS
 
 
 @functools.lru_cache(maxsize=4096)

@@ -60,3 +60,40 @@ def test_one_that_each_epoch_builds_and_that_cannot_be_saved_stops_the_restart(t
     script = Script(tmp_path, PROGRAM.format(condition="epoch", optimizer=hooked, schedule=COSINE))
     script.attached(fail_after=15, every=1)
     assert "optimizer could not be restored" in script.refusal()
+
+
+JOINING = """
+backbone, scale = torch.nn.Linear(8, 8), torch.ones(())
+backbone.requires_grad_(False)
+for epoch in range(4):
+    if epoch == 1:
+        {change}
+        optimizer.add_param_group({{"params": joining, "lr": 0.003}})
+    for _ in range(4):
+        update(backbone(torch.randn(4, 8)) * scale)
+result = [backbone.state_dict(), scale]
+"""
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize(
+    "change",
+    ["joining = backbone.requires_grad_(True).parameters()", "joining = [scale.requires_grad_()]"],
+    ids=["another module", "a tensor"],
+)
+def test_parameters_of_the_set_up_may_join_the_optimizer(tmp_path, change):
+    script = Script(tmp_path, JOINING.format(change=change))
+    expected = script.plain()
+    for updates in (7, 3, 3):
+        assert script.attached(fail_after=updates, every=1) is None
+    assert script.attached() == expected and not script.findings()
+
+
+@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
+def test_a_parameter_that_training_creates_ends_the_snapshots_but_not_the_job(tmp_path):
+    script = Script(
+        tmp_path, JOINING.format(change="joining = scale = scale.clone().requires_grad_()")
+    )
+    expected = script.plain()
+    assert script.attached(fail_after=11, every=1) is None
+    assert script.attached() == expected

@@ -39,7 +39,8 @@ Modules:
     code_follower     adds the globals and class attributes that the objects' methods mention
     loop_variables    the variables of a training loop that the script has written itself
     counters          finds library objects that have a counter, such as SciPy's samplers
-    added_hooks       counts the hooks that training adds to the model
+    model_changes     notices the hooks that training adds to the model, and replaced layers
+    outside_models    names the optimized parameters that are in no model
     changes           detects writes to tensors
     script_tensors    tracks which of the set-up's tensors must be saved
     assignments       finds changed attributes, containers, generators and optimizers

@@ -28,7 +28,7 @@ import torch
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.ports import Clock
-from unbroken.state import names, sharded, tensors
+from unbroken.state import sharded, tensors
 from unbroken.state.discovery.audited_changes import audited_changes, restore_audited
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.tasks import mark_task_handles
@@ -38,11 +38,12 @@ from unbroken.state.rebuild import Pieces
 from unbroken.state.training_state import HELD, RANK_HELD
 from unbroken.state.walks import unchanging
 from unbroken.training.own_loops.held import messages
-from unbroken.training.own_loops.held.added_hooks import AddedHooks
 from unbroken.training.own_loops.held.changes import TensorChangeDetector, form_of, hashes_of
 from unbroken.training.own_loops.held.counters import LibraryCounters
 from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
+from unbroken.training.own_loops.held.model_changes import AddedHooks, ReplacedLayers
+from unbroken.training.own_loops.held.outside_models import OutsideModels
 from unbroken.training.own_loops.held.record import Record, decode_record
 from unbroken.training.own_loops.held.restore import RecordRestorer
 from unbroken.training.own_loops.held.roots import Roots
@@ -70,8 +71,7 @@ class HeldState:
         variables: The paths that the user has chosen to save in another way, or not at all.
 
     Attributes:
-        optimized: By path, the parameters that are in a registered optimizer but in no model, such
-            as the weights of a loss. They are always saved.
+        outside_models: The optimized parameters that are in no model. They are always saved.
         mismatch: The findings about values that should have been restored, and were not.
         is_thorough: Set it to make each scan hash all tensors that seem unchanged.
     """
@@ -89,7 +89,7 @@ class HeldState:
         self._variables = variables
         self._device = device
         self._clock = clock
-        self.optimized = _parameters_outside_models(parts)
+        self.outside_models = OutsideModels(parts)
         self.mismatch: list[Finding] = []
         self.is_thorough = False
         mark_task_handles()
@@ -99,8 +99,11 @@ class HeldState:
         self._entries_before_hooks = InitialEntries(graph)
         given = roots()
         self._counters = LibraryCounters({**given.named(), **graph.objects}, given.ignored_ids)
-        self._hooks = AddedHooks(parts.models)
-        self._lacks_hooks = False
+        self._hooks = AddedHooks(parts.models, parts.optimizers)
+        self._layers = ReplacedLayers(parts.models)
+        self._lacks_model_changes = False
+        self.outside_models.expect(graph.tensors)
+        optimized = self.outside_models.initial
         initial = graph.readable_tensors()
         self._reshardable: set[str] = set()
         if sharded.is_sharded(parts.models):
@@ -108,7 +111,7 @@ class HeldState:
         self._script_tensors = ScriptTensors(
             graph,
             initial,
-            always_written=self.optimized,
+            always_written=optimized,
             reshardable=self._reshardable,
             variables=variables,
             clock=clock,
@@ -116,7 +119,7 @@ class HeldState:
 
         # What the next snapshot holds.
         self._stored = StoredTensors(self._reshardable)
-        self._stored.set_written(graph, {path: initial[path] for path in self.optimized})
+        self._stored.set_written(graph, {path: initial[path] for path in optimized})
         self._record = Record()
 
         self._selection: Selection | None = None  # see `_ensure_selection`
@@ -135,8 +138,8 @@ class HeldState:
     @property
     def lacks_loss(self) -> LacksLoss | None:
         """If the restored snapshot lacks training state, a test for older ones that are whole."""
-        if self._lacks_hooks:
-            return _is_from_before_hooks
+        if self._lacks_model_changes:
+            return _has_first_model
         return _is_whole if self._record.lost_data else None
 
     def objects(self) -> dict[str, Any]:
@@ -165,13 +168,13 @@ class HeldState:
         self._is_scanning = False
         self._selection = None
         self._counters = LibraryCounters({}, ())
-        self._hooks = AddedHooks({})
+        self._hooks, self._layers = AddedHooks({}, {}), ReplacedLayers({})
         self._script_tensors.close()
 
     @unchanging()
     def _walk(self) -> HeldGraph:
         """Return a new graph of the objects that the script has now."""
-        return HeldGraph(self._parts, self._roots(), self.optimized)
+        return HeldGraph(self._parts, self._roots(), self.outside_models.initial)
 
     def _ensure_selection(self) -> Selection:
         """Return the selection, which has the graph that all scans use. The first call creates it.
@@ -217,7 +220,7 @@ class HeldState:
             # The objects are arbitrary. Our scan must not end a job that would run without unbroken
             # (invariant I23 in docs/architecture.md).
             self._is_scanning = False
-            self._stored.keep_only(self.optimized)
+            self._stored.keep_only(self.outside_models.initial)
             self._record = Record(
                 written=list(self._stored.by_name), lost_data=["the state beside the model"]
             )
@@ -244,12 +247,14 @@ class HeldState:
             return bool(views) and all(tensors.view_key(one) in views for one in candidates)
 
         selection.update(are_saved_elsewhere)
+        optimized = self.outside_models.read()
+        self._script_tensors.written |= optimized.keys()
         self._script_tensors.find_written(graph, is_thorough=self.is_thorough)
         written_paths = (path for path in graph.tensors if path in self._script_tensors.written)
         written = {
             path: local
             for path, local in graph.readable_tensors(written_paths).items()
-            if path in self.optimized
+            if path in optimized
             or graph.is_shard(path)
             or not (self._variables.names(path) or are_saved_elsewhere(local))
         }
@@ -258,6 +263,7 @@ class HeldState:
         self._record = Record(
             changes=[one.change for one in selection.saved],
             written=list(written),
+            requires_grad=self._script_tensors.changed_flags(graph),
             tensors=locations,
             referenced=sorted(selection.encoder.referenced),
             digests=self._script_tensors.constant_digests(graph),
@@ -267,6 +273,7 @@ class HeldState:
             audited=audited_changes(graph, self._variables.names),
             counters=self._counters.read(),
             hooks=self._hooks.read(),
+            layers=self._layers.read(),
             has_container_attributes=bool(graph.container_attributes),
         )
         self._reporter.report(self._record.lost, self._stored.by_name)
@@ -362,9 +369,10 @@ class HeldState:
             audited = restore_audited(
                 selection.graph, self._record.audited, self._variables.names, self._device
             )
-        hooks = list(filterfalse(self._variables.leaves, self._hooks.differing(self._record.hooks)))
-        self._lacks_hooks = bool(hooks)
-        differing = [*restorer.differing, *audited.lost, *hooks]
+        self._script_tensors.restore_flags(selection.graph, self._record.requires_grad)
+        lacking = self._lacking_model_changes()
+        self._lacks_model_changes = bool(lacking)
+        differing = [*restorer.differing, *audited.lost, *lacking]
         # After a resize, the record describes another rank's share.
         lost = [*self._record.lost_data, *(() if self._is_resharded else differing)]
         # If an engine such as Megatron divides the model, even a running loss is stored per rank.
@@ -376,6 +384,13 @@ class HeldState:
         missing += self._differing_unsaved_values(selection.graph, rank_state or {})
         if missing:
             self.mismatch.append(messages.not_restored(missing))
+
+    def _lacking_model_changes(self) -> list[str]:
+        """Return the hooks and layers that training had changed, and this process has not."""
+        saved = {**self._record.hooks, **self._record.layers}
+        live = {**self._hooks.read(), **self._layers.read()}
+        lacking = (name for name, change in saved.items() if live.get(name) != change)
+        return list(filterfalse(self._variables.leaves, lacking))
 
     def _overwritten_since_restore(self, graph: HeldGraph) -> set[str]:
         """Return the paths of the restored tensors that the script has written again.
@@ -416,25 +431,6 @@ def _is_whole(older: OlderCheckpoint) -> bool:
     return not decode_record(older.read("held") or b"").lost_data
 
 
-def _is_from_before_hooks(older: OlderCheckpoint) -> bool:
-    return _is_whole(older) and not decode_record(older.read("held") or b"").hooks
-
-
-def _parameters_outside_models(parts: Parts) -> dict[str, torch.Tensor]:
-    """Return the parameters that are in an optimizer but in no model, named by their position.
-
-    Returns none under DeepSpeed and FSDP1, whose optimizers have tensors of their own in the place
-    of the model's parameters.
-    """
-    if parts.engines or sharded.fsdp1_handles(parts.models):
-        return {}
-    sharded.reshard(parts.models)  # the optimizer has the shards, not the gathered parameters
-    seen_ids = set(names.parameter_names(parts.models))
-    outside: dict[str, torch.Tensor] = {}
-    for key, optimizer in parts.optimizers.items():
-        for group in getattr(optimizer, "param_groups", ()):
-            for parameter in group["params"]:
-                if id(parameter) not in seen_ids:
-                    seen_ids.add(id(parameter))
-                    outside[f"optimizer{key} parameter {len(outside)}"] = parameter
-    return outside
+def _has_first_model(older: OlderCheckpoint) -> bool:
+    record = decode_record(older.read("held") or b"")
+    return not (record.lost_data or record.hooks or record.layers)

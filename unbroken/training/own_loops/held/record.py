@@ -86,6 +86,7 @@ class Record(msgspec.Struct, omit_defaults=True):
         changes: The assigned attributes, and the changed containers, generators and optimizers.
         written: The paths of the script's tensors that training has written in place. Each is
             stored under its path.
+        requires_grad: That flag of those of them that training has frozen or unfrozen.
         tensors: The locations of the tensors in `changes`, by the number that the nodes use.
         referenced: The paths of the script's objects that the nodes refer to.
         digests: For each object whose tensors are all unchanged, such as "trainer.ref_model", a
@@ -100,6 +101,8 @@ class Record(msgspec.Struct, omit_defaults=True):
             not restore them, and is not verified if its own counters differ.
         hooks: By name, how many of the script's hooks training has added to the models, or removed.
             A restart that has other numbers stops.
+        layers: By path, the class and options of the layers that training has replaced, or "" for
+            a removed one. A restart that has other layers stops.
         has_container_attributes: Whether the script has subclasses of dict, list, deque or set
             whose attributes were searched too. Older versions did not search those attributes.
         saved, copies: The first format's counterparts of `changes`, by path.
@@ -108,6 +111,7 @@ class Record(msgspec.Struct, omit_defaults=True):
 
     changes: list[Change] = []
     written: list[str] = []
+    requires_grad: dict[str, bool] = {}
     tensors: dict[int, TensorLocation] = {}
     referenced: list[str] = []
     digests: dict[str, str] = {}
@@ -117,6 +121,7 @@ class Record(msgspec.Struct, omit_defaults=True):
     audited: bytes = b""
     counters: dict[str, int] = {}
     hooks: dict[str, int] = {}
+    layers: dict[str, str] = {}
     has_container_attributes: bool = False
     saved: dict[str, FirstFormatValue] = {}
     copies: dict[str, FirstFormatCopy] = {}

@@ -54,6 +54,7 @@ class ScriptTensors:
     ) -> None:
         self.written = set(always_written)
         self._reshardable = reshardable
+        self._first_flags = _flags_of(graph, initial)
         self._detector = TensorChangeDetector(initial, clock)
         self._constants_check = BatchedCheck({})
         self._paths_by_object: dict[str, list[str]] = defaultdict(list)
@@ -112,6 +113,16 @@ class ScriptTensors:
                 if local[0] is graph.tensors[path] and path not in self.written
             }
             self._constants_check = BatchedCheck(plain_constants)
+
+    def changed_flags(self, graph: HeldGraph) -> dict[str, bool]:
+        """Return `requires_grad` of the written tensors that training has frozen or unfrozen."""
+        flags = _flags_of(graph, self.written & self._first_flags.keys())
+        return {path: flag for path, flag in flags.items() if flag != self._first_flags[path]}
+
+    def restore_flags(self, graph: HeldGraph, flags: Mapping[str, bool]) -> None:
+        """Restore a result of `changed_flags`."""
+        for path in _flags_of(graph, flags):
+            graph.tensors[path].requires_grad_(flags[path])
 
     def constant_digests(self, graph: HeldGraph) -> dict[str, str]:
         """Return a digest of each top object whose tensors are all still constants."""
@@ -180,3 +191,9 @@ def _equals_any(local: Sequence[torch.Tensor], others: Sequence[torch.Tensor]) -
     """Return True if `local` is one tensor with the dtype, shape and values of one of `others`."""
     alike = [other for other in others if form_of([other]) == form_of(local)]
     return bool(alike) and hashes_of(local) in (hashes_of([other]) for other in alike)
+
+
+def _flags_of(graph: HeldGraph, paths: Iterable[str]) -> dict[str, bool]:
+    """Return `requires_grad` of those tensors on which a script can set it."""
+    found = ((path, graph.tensors.get(path)) for path in sorted(paths))
+    return {path: one.requires_grad for path, one in found if torch.is_tensor(one) and one.is_leaf}

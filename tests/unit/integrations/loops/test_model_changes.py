@@ -1,4 +1,4 @@
-"""A restart that lacks a hook which training had added never trains on without it."""
+"""A restart that lacks a hook or a layer which training had added never trains on without it."""
 
 import os
 from unittest import mock
@@ -59,3 +59,35 @@ def test_a_hook_that_the_restart_adds_again_is_no_loss(tmp_path, where):
     script.attached(fail_after=4, every=1)
     script.attached(fail_after=9, every=1)
     assert script.attached() == expected and not script.findings()
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        ("model[0].weight.register_hook(torch.sign)", "hooks.sign"),
+        ("optimizer.register_step_post_hook(lambda *_: model[0].bias.data.abs_())", "hooks.lambda"),
+        ("model[1] = torch.nn.Sigmoid()", "model.1"),
+        ("model[1] = torch.nn.Dropout(0.5)", "model.1"),
+    ],
+    ids=["operator", "of the optimizer", "other layer", "other options"],
+)
+def test_a_restart_with_the_first_model_stops(tmp_path, change, name):
+    script = script_of(tmp_path, step=f"if (epoch, number) == (0, 1): {change}")
+    script.attached(fail_after=12, every=1)
+    assert f"{name} could not be restored" in script.refusal()
+
+
+@pytest.mark.parametrize(
+    "where",
+    [
+        {"epoch": "if epoch >= 1: model[1] = torch.nn.Sigmoid()"},
+        {"step": "model[1] = torch.nn.Dropout(number / 10)"},
+    ],
+    ids=["in each epoch", "in each step"],
+)
+def test_a_layer_that_the_restart_replaces_again_is_no_loss(tmp_path, where):
+    script = script_of(tmp_path, **where)
+    expected = script.plain()
+    script.attached(fail_after=8, every=1)
+    script.attached(fail_after=5, every=1)
+    assert script.attached() == expected

@@ -1,0 +1,148 @@
+"""Notice the changes to a model that no snapshot can hold: added hooks and replaced layers.
+
+    if step == 1000:
+        layer.weight.register_hook(lambda gradient: gradient * mask)
+        model.activation = nn.ReLU()
+
+A restart from step 1,500 skips those lines, and would train another model. So a snapshot lists the
+changes, and a restart compares its own list once the start of the epoch has run again.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Mapping
+from itertools import chain
+from operator import attrgetter
+from types import BuiltinFunctionType, FunctionType, MethodType
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from unbroken.state import names
+from unbroken.state.discovery import entries, origins
+from unbroken.state.model_state import describe_module
+from unbroken.state.optimizer_state import members
+
+_OF_MODULE = attrgetter(
+    "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
+)
+_OF_PARAMETER = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
+_OF_OPTIMIZER = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+
+
+class AddedHooks:
+    """Counts the script's hooks on the models and optimizers by name, such as "hooks.apply_mask".
+
+    Create it after the set-up. Each hook has a number from torch, so a search is needed only when
+    that counter has moved.
+    """
+
+    def __init__(
+        self, models: Mapping[str, nn.Module], optimizers: Mapping[str, Optimizer]
+    ) -> None:
+        self._of_optimizers = [
+            vars(member).get(name)
+            for one in optimizers.values()
+            for member in members(one).values()
+            for name in _OF_OPTIMIZER
+        ]
+        self._modules = [module for one in models.values() for _, module in names.modules(one)]
+        self._searched_up_to = 0
+        self._hooks: dict[int, tuple[str, Mapping[int, Any]]] = {}
+        """By its number, each hook's name and the dict that holds it."""
+        self._renewed: set[str] = set()
+        """The hooks that training replaces all the time. A restart soon adds them too."""
+        self._update()
+        self._initial = self._counts()
+
+    def read(self) -> dict[str, int]:
+        """Return how many more hooks of each name there are than after the set-up, if not 0."""
+        if (
+            not self._hooks
+            and not self._initial
+            and RemovableHandle.next_id == self._searched_up_to
+        ):
+            return {}
+        self._update()
+        counts = self._counts()
+        counts.subtract(self._initial)
+        return {name: num for name, num in counts.items() if num and name not in self._renewed}
+
+    def _counts(self) -> Counter[str]:
+        return Counter(name for name, _ in self._hooks.values())
+
+    def _update(self) -> None:
+        removed = [number for number, (_, holder) in self._hooks.items() if number not in holder]
+        removed_names = {self._hooks.pop(number)[0] for number in removed}
+        first, self._searched_up_to = self._searched_up_to, RemovableHandle.next_id
+        if first == self._searched_up_to:
+            return
+        by_module = map(attrgetter("_parameters"), self._modules)
+        parameters = [one for held in by_module for one in held.values() if one is not None]
+        holders = chain(
+            *map(_OF_MODULE, self._modules), *map(_OF_PARAMETER, parameters), self._of_optimizers
+        )
+        for holder in filter(None, holders):
+            for number, hook in holder.items():
+                if number >= first and (name := _name_of(hook)):
+                    self._hooks[number] = name, holder
+                    self._renewed |= removed_names & {name}
+
+
+class ReplacedLayers:
+    """Finds the layers that training has replaced or removed. Create it after the set-up.
+
+    A further layer has pieces of its own, so a restart that lacks it fails to load them.
+    """
+
+    def __init__(self, models: Mapping[str, nn.Module]) -> None:
+        self._parents = {
+            ".".join(filter(None, ("model", key, name))): module
+            for key, model in models.items()
+            for name, module in names.modules(model)
+            if type(module._modules) is dict and module._modules
+        }
+        self._layers = self._read_layers()
+        self._initial = {path: describe_module(layer) for path, layer in self._layers.items()}
+        self._contents = entries.Contents([one._modules for one in self._parents.values()])
+        self._replaced: set[str] = set()
+        self._renewed: set[str] = set()
+        """The layers that training replaces all the time, as a forward pass may."""
+
+    def read(self) -> dict[str, str]:
+        """Describe the new layers by path, unless they are like the set-up's. "" is no layer."""
+        if not self._contents.are_unchanged():
+            before, self._layers = self._layers, self._read_layers()
+            self._contents = entries.Contents([one._modules for one in self._parents.values()])
+            paths = {
+                path for path in self._initial if before.get(path) is not self._layers.get(path)
+            }
+            self._renewed |= self._replaced & paths
+            self._replaced |= paths
+        now = {
+            path: describe_module(self._layers[path]) if path in self._layers else ""
+            for path in sorted(self._replaced - self._renewed)
+        }
+        return {path: text for path, text in now.items() if text != self._initial[path]}
+
+    def _read_layers(self) -> dict[str, nn.Module]:
+        return {
+            f"{path}.{name}": layer
+            for path, parent in self._parents.items()
+            for name, layer in parent._modules.items()
+            if layer is not None
+        }
+
+
+def _name_of(hook: Any) -> str:
+    """Return the name of a hook, or "" for one of a framework, which adds its hooks again."""
+    while type(hook) in (functools.partial, MethodType):
+        hook = hook.func if type(hook) is functools.partial else hook.__func__
+    code = hook if type(hook) in (FunctionType, BuiltinFunctionType) else type(hook)
+    # No framework hooks in a bare operator, such as `torch.sign`.
+    is_of_script = type(code) is BuiltinFunctionType or not origins.is_from_library(code)
+    return f"hooks.{code.__name__.strip('<>')}" if is_of_script else ""
