@@ -17,6 +17,8 @@ from torch.utils.data import Subset, TensorDataset
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import SystemClock
+from unbroken.state.discovery.decoder import Decoder
+from unbroken.state.discovery.graph import ObjectGraph
 from unbroken.state.flatten import flatten, view
 from unbroken.state.parts import Parts
 from unbroken.training.own_loops.held.held_state import HeldState
@@ -157,12 +159,6 @@ def test_a_stored_selection_of_rows_is_told_from_another_one():
     assert [selection(first).judge(sketch) for first in (0, 1)] == ["same", "resplit"]
 
 
-if __name__ == "__main__":
-    write_selection()
-    write()
-    write_dataset()
-
-
 def test_replaced_layers_and_unfrozen_tensors_are_read():
     record = decode_record(
         b"\x82\xadrequires_grad\x81\xa5scale\xc3\xa6layers\x81\xa7model.1\xa6ReLU()"
@@ -172,3 +168,22 @@ def test_replaced_layers_and_unfrozen_tensors_are_read():
 
 def test_the_count_of_added_hooks_is_read():
     assert decode_record(b"\x81\xa5hooks\x81\xachooks.lambda\x01").hooks == {"hooks.lambda": 1}
+
+
+def test_the_mode_of_a_teacher_is_read():
+    assert decode_record(b"\x81\xa5modes\x81\xa7teacher\xc2").modes == {"teacher": False}
+
+
+def test_the_nodes_that_name_code_are_read():
+    graph, layer = ObjectGraph(), torch.nn.Tanh()
+    graph.register("layer", layer)
+    decoder = Decoder(graph, [], torch.device("cpu"))
+    assert decoder.value(["new", 0, "code", "torch", "cos"], None) is torch.cos
+    method = ["method", ["known", "layer"], "torch.nn.modules.activation", "Tanh.forward"]
+    assert decoder.value(["new", 1, *method], None) == layer.forward
+
+
+if __name__ == "__main__":
+    write_selection()
+    write()
+    write_dataset()

@@ -26,6 +26,7 @@ from msgspec import Meta, Struct
 from torch.utils.data import BatchSampler
 
 from unbroken.core.readable.amounts import counted
+from unbroken.data.sampler_wrapper import SamplerWrapper
 
 KEPT_BATCH = "kept_batch"
 """The key of the plan in a run's options, and in a rank's state once it has changed.
@@ -119,7 +120,7 @@ class KeptBatch:
         )
 
 
-class DealtBatchSampler(BatchSampler):
+class DealtBatchSampler(SamplerWrapper, BatchSampler):
     """A batch sampler that yields this rank's share of the planned ranks' micro-batches.
 
     It yields `kept.accumulation` batches for each planned step, even for a short last one.
@@ -134,7 +135,6 @@ class DealtBatchSampler(BatchSampler):
     def __init__(
         self, inner: Any, kept: KeptBatch, rank: int, planned_length: int, draw: Draw
     ) -> None:
-        self._inner = inner
         self._draw = draw
         self.kept = kept
         self.planned_length = planned_length
@@ -147,11 +147,7 @@ class DealtBatchSampler(BatchSampler):
         self._sources = sorted(
             {first // kept.plan.accumulation, *(source for source, _ in self._share)}
         )
-
-    def __getattr__(self, name: str) -> Any:
-        if "_inner" not in vars(self):  # while being copied
-            raise AttributeError(name)
-        return getattr(self._inner, name)
+        self._inner = inner
 
     def __len__(self) -> int:
         return math.ceil(self.planned_length / self.kept.plan.accumulation) * self.kept.accumulation

@@ -38,6 +38,7 @@ from unbroken.data.epoch_order import Dealer, Record, without_used
 from unbroken.data.fetch_watch import wrap_next_fetch
 from unbroken.data.kept_batch import DealtBatchSampler
 from unbroken.data.order_state import Numbers, OrderState
+from unbroken.data.sampler_wrapper import SamplerWrapper
 from unbroken.state.packing import decode, encode, fingerprint_of
 from unbroken.state.rng import HostRngState
 
@@ -92,7 +93,7 @@ class _WithState:
         self._inner().load_state_dict(state)
 
 
-class PositionedBatches(BatchSampler):
+class PositionedBatches(SamplerWrapper, BatchSampler):
     """Replaces a loader's batch sampler, and records what is needed to replay the current epoch.
 
     Args:
@@ -101,7 +102,6 @@ class PositionedBatches(BatchSampler):
     """
 
     def __init__(self, inner: Any, order: OrderState) -> None:
-        self._inner = inner
         self._order = order
         self.records_fetches = False
         """Whether to save the global generators before the latest fetch, for a loop that fetches
@@ -126,11 +126,7 @@ class PositionedBatches(BatchSampler):
         self.mismatch: list[Finding] = []
         self.has_new_draws = False
         """Whether the sampler has used the global generators beyond the replayed position."""
-
-    def __getattr__(self, name: str) -> Any:
-        if "_inner" not in vars(self):  # while being copied
-            raise AttributeError(name)
-        return getattr(self._inner, name)
+        self._inner = inner
 
     def __len__(self) -> int:
         return len(self._inner)
@@ -233,6 +229,7 @@ class PositionedBatches(BatchSampler):
             return without_used(drawn, self.epoch_order) if may_be_short else drawn
 
         if expected.replay is None:
+            self.dealer = self.dealer and Dealer.of(self._inner)  # the script may have edited it
             self.epoch_order = self.dealer.record(expected.epoch) if self.dealer else {}
         return drawn
 

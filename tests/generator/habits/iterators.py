@@ -98,3 +98,34 @@ habit(
         optimizer = torch.optim.Adam(model.parameters(), lr=0.003)
     """,
 )
+habit(
+    "state",
+    "unfreezes_a_scale",
+    2,
+    "fine-tuning scripts that add a parameter group",
+    needs="epochs",
+    excludes="replaces_its_optimizer",
+    build="scale = torch.ones(())",
+    shuffle="""
+    if epoch == 1:
+        optimizer.add_param_group({"params": [scale.requires_grad_()], "lr": 0.1})
+    if epoch >= 1:
+        optimizer.zero_grad()
+        scale.square().backward()
+    """,
+    finish='Path(out, "scale.txt").write_text(str(scale.item()))',
+)
+habit(
+    "state",
+    "switches_a_function",
+    2,
+    "scripts that change their loss after a warm-up",
+    needs="epochs",
+    build="squash, squashed = torch.sin, []",
+    shuffle="""
+    squashed.append(squash(torch.ones(())).item())
+    if epoch == 1:
+        squash = torch.nn.functional.softplus
+    """,
+    finish='Path(out, "squashed.txt").write_text(str(squashed))',
+)

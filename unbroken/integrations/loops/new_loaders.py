@@ -16,10 +16,7 @@ from unbroken.state.discovery import entries
 from unbroken.state.discovery.kinds import native_bases
 
 COLLATORS: dict[str, Any] = {"collate": default_collate, "convert": default_convert}
-"""Torch's default collate functions, by their stored name.
-
-They are the only functions of a library that a snapshot can name.
-"""
+"""Torch's default collate functions, by their stored name."""
 
 
 def is_data_class(cls: Any) -> bool:

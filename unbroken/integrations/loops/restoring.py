@@ -36,7 +36,7 @@ from unbroken.integrations.loops.saving import LoopEncoder
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.audited_changes import Outcome, restore_audited
 from unbroken.state.discovery.comparison import Comparison
-from unbroken.state.discovery.decoder import Missing, class_named, put_state
+from unbroken.state.discovery.decoder import Lost, Missing, class_named, put_state
 from unbroken.state.discovery.graph import ABSENT, Holder, label_of
 from unbroken.training.own_loops.held.initial_entries import InitialEntriesDecoder
 
@@ -201,7 +201,7 @@ class Restorer(InitialEntriesDecoder):
                 outcome[0] = missing
 
         restore_value(f"`{name}`", decode)
-        if outcome[0] is ABSENT or type(outcome[0]) is Missing:
+        if outcome[0] is ABSENT or issubclass(type(outcome[0]), Missing):
             raise Missing() if outcome[0] is ABSENT else outcome[0]
         return outcome[0]
 
@@ -254,6 +254,8 @@ class Restorer(InitialEntriesDecoder):
                 is_whole = False
                 if not missing.is_harmless:
                     self.missing.append(name)
+                if type(missing) is Lost and not path and key in live:
+                    self.outdated_variables.append(name)
         if path and not is_whole:
             # Restore no flags of an incomplete object. A flag such as `is_open` may refer to the
             # file or client that is missing.

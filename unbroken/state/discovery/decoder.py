@@ -13,7 +13,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any
 
 import numpy as np
@@ -46,6 +46,10 @@ class Missing(Exception):
 
     def __init__(self, *, is_harmless: bool = False) -> None:
         self.is_harmless = is_harmless
+
+
+class Lost(Missing):
+    """The value was surely state, as an object is that lacks only one of its attributes."""
 
 
 class Decoder:
@@ -136,12 +140,21 @@ class Decoder:
             case ["parts", parts]:
                 value = library_data.build(self.value(parts, ABSENT))
                 return library_data.fill(live, value) if self._claim(live, type(value)) else value
-            case ["function", *_] if type(live) is FunctionType:
+            case ["function", *_] if type(live) is FunctionType and not self._is_of_set_up(live):
                 return live
             case ["function", *place]:
                 if (function := functions.function_at(*place)) is None:
-                    raise Missing(is_harmless=True)
+                    raise Missing(is_harmless=not self._is_of_set_up(live))
                 return function
+            # The snapshot would have named the set-up's own function by its path.
+            case ["code", *address] if (code := functions.code_at(*address)) is not None:
+                if self._is_of_set_up(code):
+                    raise Lost
+                return code
+            case ["method", owner, *address] if function := functions.code_at(*address):
+                return MethodType(function, self.value(owner, ABSENT))
+            case ["code" | "method", *_] if callable(live):  # its module is not imported yet
+                return live
             case ["exhausted"]:
                 return iter(())
             case ["bytearray", data]:
@@ -214,7 +227,12 @@ class Decoder:
             live if self._claim(live, kind) else native_bases(kind)[0].__new__(kind)
         )
         of_live = entries.attributes_of(live) if type(live) is kind else None
-        wanted = self.pairs(attributes or [], of_live or {})
+        if of_live and value is not live:  # the script's object stays whole, as a model must
+            self._taken.update(map(id, of_live.values()))
+        try:
+            wanted = self.pairs(attributes or [], of_live or {})
+        except Missing as missing:
+            raise Lost from missing
         if not isinstance(value, dict):
             entries.assign(value, entries.attributes_of(value) or {}, wanted)
             return value
@@ -234,10 +252,14 @@ class Decoder:
 
     def _claim(self, live: Any, kind: Any) -> bool:
         """Return True if `live` may be filled in place."""
-        is_of_set_up = self.graph.path_of(live) is not None or self.graph.audit.place_of(live)
-        is_free = type(live) is kind and not is_of_set_up and id(live) not in self._taken
+        is_free = (
+            type(live) is kind and not self._is_of_set_up(live) and id(live) not in self._taken
+        )
         self._taken.add(id(live))
         return is_free
+
+    def _is_of_set_up(self, live: Any) -> bool:
+        return self.graph.path_of(live) is not None or bool(self.graph.audit.place_of(live))
 
     def assign(self, holder: Any, wanted: Mapping[Any, Any]) -> None:
         """Make the entries of a holder equal to `wanted`, in a dict also in their order."""

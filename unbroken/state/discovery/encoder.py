@@ -18,7 +18,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import PurePath
-from types import FunctionType, GeneratorType
+from types import FunctionType, GeneratorType, MethodType
 from typing import Any
 
 import numpy as np
@@ -132,6 +132,11 @@ class Encoder:
                 return ["exhausted"]
             case Kind.CODE if cls is FunctionType and (place := functions.place_of(value)):
                 return ["function", *place]
+            case Kind.CODE if address := functions.address_of(value):
+                return ["code", *address]
+            case Kind.CODE if cls is MethodType and self.graph.path_of(value.__self__):
+                address = functions.address_of(value.__func__)
+                return address and ["method", self.value(path, value.__self__), *address]
             case Kind.GENERATOR:
                 return ["generator", KINDS[cls].name, state_of(value)]
             case Kind.SEQUENCE | Kind.TUPLE if cls in SEQUENCES.values():
@@ -256,8 +261,8 @@ class Encoder:
                 return cls is GeneratorType and value.gi_frame is None  # it has run out
             case Kind.FILE:
                 return bool(value.closed or not value.readable())
-            case Kind.CODE if cls is FunctionType:  # a closure has state of its own
-                return value.__closure__ is None or not self.graph.is_from_project(value)
+            case Kind.CODE if cls is FunctionType:
+                return not self.graph.is_from_project(value)
             case Kind.CODE:
                 return not issubclass(cls, functools.partial)
             case Kind.OBJECT if self._wraps_handle(value):

@@ -1,7 +1,9 @@
-"""Name a function that training has made, such as the `lambda` of a derived metric, and make it
-again from the code that the restarted script has loaded.
+"""Name a function or class that training has assigned, and find it in the restarted script.
 
-This works only for a function without a closure or defaults, because its code is all its state.
+    self.criterion = F.l1_loss        has a name in its module: `address_of`, `code_at`
+    self.metric = lambda x: x.mean()  is made from its place in the code: `place_of`, `function_at`
+
+The latter works only without a closure or defaults, because its code is then all its state.
 """
 
 from __future__ import annotations
@@ -10,17 +12,60 @@ import functools
 import inspect
 import sys
 from collections.abc import Iterator
-from types import CodeType, FunctionType
+from traceback import walk_stack
+from types import BuiltinFunctionType, CodeType, FunctionType
 from typing import Any
 
-from unbroken.state.discovery.origins import module_name
+import torch
+
+from unbroken.state.discovery.origins import is_from_project, module_name
+
+_COMPUTING = ("math.", "torch._C._nn.", "torch.autograd.grad_mode.", "torch.nn.", "torch.optim.")
+"""A snapshot may name the project's code, torch's operators and the code of these modules. It must
+not be able to hand the script a function such as `os.system`.
+"""
+
+
+def address_of(code: Any) -> list[str] | None:
+    """Return the arguments of `code_at`, or None if they would not give this function or class."""
+    if not _may_name(code):
+        return None
+    name = code.__name__ if type(code) is BuiltinFunctionType else code.__qualname__
+    address = [module_name(code.__module__), name]
+    return address if code_at(*address) is code else None
+
+
+def code_at(module: str, name: str) -> Any:
+    """Return a function or class of a loaded module, or None."""
+    found = _member(module, name)
+    found = found.__func__ if type(found) is staticmethod else found
+    return found if _may_name(found) else None
+
+
+def _may_name(code: Any) -> bool:
+    is_native = type(code) is BuiltinFunctionType
+    if not is_native and type(code) is not FunctionType and not issubclass(type(code), type):
+        return False
+    if f"{code.__module__}.".startswith(_COMPUTING) or code is print:
+        return True
+    if is_native:
+        return code is getattr(torch._C._VariableFunctions, code.__name__, None)
+    return is_from_project(code)
+
+
+def _member(module: str, name: str) -> Any:
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return found
 
 
 def place_of(function: FunctionType) -> list[Any] | None:
     """Return the arguments of `function_at`, or None if they would not give an equal function."""
     has_state = function.__closure__ or function.__defaults__ or function.__kwdefaults__
     outer, is_local, _ = function.__qualname__.partition(".<locals>.")
-    if has_state or vars(function) or not is_local:
+    outer = outer if is_local else ""
+    if has_state or vars(function):
         return None
     module = module_name(str(function.__module__))
     number = _number_of(function.__code__, module, outer)
@@ -28,7 +73,10 @@ def place_of(function: FunctionType) -> list[Any] | None:
 
 
 def function_at(module: str, outer: str, number: int, names: list[str]) -> FunctionType | None:
-    """Return a function from the code inside the function `outer`, unless that has been edited."""
+    """Return a function from the code inside the function `outer`, unless that has been edited.
+
+    "" stands for the top level of a module that is still running, as the script is.
+    """
     for code in _inner_code(module, outer)[number : number + 1]:
         if list(code.co_names) == names and not code.co_freevars:
             return FunctionType(code, vars(sys.modules[module]))
@@ -42,9 +90,11 @@ def _number_of(code: CodeType, module: str, outer: str) -> int | None:
 
 
 def _inner_code(module: str, outer: str) -> list[CodeType]:
-    found: Any = sys.modules.get(module)
-    for name in outer.split("."):
-        found = getattr(found, "__dict__", {}).get(name)
+    if not outer:
+        variables = getattr(sys.modules.get(module), "__dict__", None)
+        running = [frame.f_code for frame, _ in walk_stack(None) if frame.f_globals is variables]
+        return list(_below(running[-1])) if running and running[-1].co_name == "<module>" else []
+    found = _member(module, outer)
     if type(found) in (FunctionType, staticmethod, classmethod):
         found = inspect.unwrap(found)
     return list(_below(found.__code__)) if type(found) is FunctionType else []

@@ -59,7 +59,7 @@ def test_one_that_each_epoch_builds_and_that_cannot_be_saved_stops_the_restart(t
     hooked = f"{ADAM}; optimizer.register_step_pre_hook(lambda *_: None)"
     script = Script(tmp_path, PROGRAM.format(condition="epoch", optimizer=hooked, schedule=COSINE))
     script.attached(fail_after=15, every=1)
-    assert "optimizer could not be restored" in script.refusal()
+    assert "optimizer, schedule could not be restored" in script.refusal()
 
 
 JOINING = """
@@ -69,6 +69,7 @@ for epoch in range(4):
     if epoch == 1:
         {change}
         optimizer.add_param_group({{"params": joining, "lr": 0.003}})
+    assert epoch < 1 or scale.requires_grad or backbone.bias.requires_grad
     for _ in range(4):
         update(backbone(torch.randn(4, 8)) * scale)
 result = [backbone.state_dict(), scale]

@@ -205,6 +205,14 @@ class HeldGraph(ObjectGraph):
 
     # -- looking up --------------------------------------------------------------------------------
 
+    def modules(self) -> dict[str, nn.Module]:
+        """Return all modules and their layers by path, whether or not they are trained."""
+        return dict(self.of_type(nn.Module))
+
+    def is_trained(self, path: str) -> bool:
+        """Return True for the path of a registered model, or of one of its layers."""
+        return path in self._trained_modules
+
     def local_tensors(self, path: str) -> list[torch.Tensor]:
         """Return the plain tensors that hold this rank's values of `tensors[path]`.
 
@@ -461,8 +469,13 @@ class HeldGraph(ObjectGraph):
     def _add_optimized(self, path: str, parameter: torch.Tensor, parent: str = NO_PARENT) -> None:
         """Add an optimizer's parameter. Watch its gradient too, unless it is in a trained model."""
         self.add(path, parameter, parent)
-        if self.path_of(parameter) in self.tensors:
-            self.with_gradients[f"{path} gradient"] = parameter
+        self.watch_gradients({path: parameter})
+
+    def watch_gradients(self, parameters: Mapping[str, torch.Tensor]) -> None:
+        """Add optimized parameters to `with_gradients`, unless they are in a trained model."""
+        for path, parameter in parameters.items():
+            if self.path_of(parameter) in self.tensors:
+                self.with_gradients[f"{path} gradient"] = parameter
 
     def _add_counting_objects(self, objects: Mapping[str, Any]) -> None:
         """Search the library objects that have an integer counter and only plain data.

@@ -22,6 +22,7 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from itertools import filterfalse
 from typing import Any
+from weakref import WeakValueDictionary
 
 import msgspec
 import torch
@@ -99,7 +100,11 @@ class HeldState:
         self._entries_before_hooks = InitialEntries(graph)
         given = roots()
         self._counters = LibraryCounters({**given.named(), **graph.objects}, given.ignored_ids)
-        self._hooks = AddedHooks(parts.models, parts.optimizers)
+        self._modules = WeakValueDictionary(graph.modules())
+        self._hooks = AddedHooks(self._modules, parts.optimizers.values())
+        self._first_modes = {
+            path: one.training for path, one in self._modules.items() if not graph.is_trained(path)
+        }
         self._layers = ReplacedLayers(parts.models)
         self._lacks_model_changes = False
         self.outside_models.expect(graph.tensors)
@@ -168,7 +173,7 @@ class HeldState:
         self._is_scanning = False
         self._selection = None
         self._counters = LibraryCounters({}, ())
-        self._hooks, self._layers = AddedHooks({}, {}), ReplacedLayers({})
+        self._hooks, self._layers = AddedHooks({}, ()), ReplacedLayers({})
         self._script_tensors.close()
 
     @unchanging()
@@ -246,8 +251,9 @@ class HeldState:
             views = views_elsewhere()
             return bool(views) and all(tensors.view_key(one) in views for one in candidates)
 
-        selection.update(are_saved_elsewhere)
         optimized = self.outside_models.read()
+        graph.watch_gradients(optimized)
+        selection.update(are_saved_elsewhere)
         self._script_tensors.written |= optimized.keys()
         self._script_tensors.find_written(graph, is_thorough=self.is_thorough)
         written_paths = (path for path in graph.tensors if path in self._script_tensors.written)
@@ -274,6 +280,11 @@ class HeldState:
             counters=self._counters.read(),
             hooks=self._hooks.read(),
             layers=self._layers.read(),
+            modes={
+                path: not mode
+                for path, mode in self._first_modes.items()
+                if path in self._modules and self._modules[path].training != mode
+            },
             has_container_attributes=bool(graph.container_attributes),
         )
         self._reporter.report(self._record.lost, self._stored.by_name)
@@ -337,7 +348,9 @@ class HeldState:
         self._is_resharded = is_resharded
         self._reporter.resume(self._record.lost)
         if self._stored.by_name:
-            filled = self._stored.filled_in_place(self._walk())
+            graph = self._walk()
+            self._restore_flags(graph)  # the start of the epoch, which runs again, may need them
+            filled = self._stored.filled_in_place(graph)
             self._overwrite_detector = TensorChangeDetector(filled, self._clock)
 
     def settle(self, rank_state: Mapping[str, Any] | None = None) -> None:
@@ -352,6 +365,7 @@ class HeldState:
             return
         self._must_settle = False
         selection = self._ensure_selection()
+        selection.graph.watch_gradients(self.outside_models.read())
         if overwritten := self._overwritten_since_restore(selection.graph):
             self.mismatch.append(messages.overwritten(overwritten))
         restorer = RecordRestorer(
@@ -369,7 +383,7 @@ class HeldState:
             audited = restore_audited(
                 selection.graph, self._record.audited, self._variables.names, self._device
             )
-        self._script_tensors.restore_flags(selection.graph, self._record.requires_grad)
+        self._restore_flags(selection.graph)
         lacking = self._lacking_model_changes()
         self._lacks_model_changes = bool(lacking)
         differing = [*restorer.differing, *audited.lost, *lacking]
@@ -384,6 +398,11 @@ class HeldState:
         missing += self._differing_unsaved_values(selection.graph, rank_state or {})
         if missing:
             self.mismatch.append(messages.not_restored(missing))
+
+    def _restore_flags(self, graph: HeldGraph) -> None:
+        self._script_tensors.restore_flags(graph, self._record.requires_grad)
+        for path in self._record.modes.keys() & set(self._modules):
+            self._modules[path].training = self._record.modes[path]
 
     def _lacking_model_changes(self) -> list[str]:
         """Return the hooks and layers that training had changed, and this process has not."""

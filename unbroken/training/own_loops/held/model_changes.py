@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain
 from operator import attrgetter
 from types import BuiltinFunctionType, FunctionType, MethodType
@@ -30,27 +30,27 @@ from unbroken.state.optimizer_state import members
 _OF_MODULE = attrgetter(
     "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
 )
+_OF_ALL_MODULES = attrgetter("_global_forward_hooks", "_global_forward_pre_hooks")
 _OF_PARAMETER = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 _OF_OPTIMIZER = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 
 class AddedHooks:
-    """Counts the script's hooks on the models and optimizers by name, such as "hooks.apply_mask".
+    """Counts the script's hooks on modules and optimizers by name, such as "hooks.apply_mask".
 
     Create it after the set-up. Each hook has a number from torch, so a search is needed only when
     that counter has moved.
     """
 
-    def __init__(
-        self, models: Mapping[str, nn.Module], optimizers: Mapping[str, Optimizer]
-    ) -> None:
-        self._of_optimizers = [
+    def __init__(self, modules: Mapping[str, nn.Module], optimizers: Iterable[Optimizer]) -> None:
+        self._modules = modules
+        self._other_holders = [
             vars(member).get(name)
-            for one in optimizers.values()
+            for one in optimizers
             for member in members(one).values()
             for name in _OF_OPTIMIZER
         ]
-        self._modules = [module for one in models.values() for _, module in names.modules(one)]
+        self._other_holders += _OF_ALL_MODULES(nn.modules.module)
         self._searched_up_to = 0
         self._hooks: dict[int, tuple[str, Mapping[int, Any]]] = {}
         """By its number, each hook's name and the dict that holds it."""
@@ -81,10 +81,11 @@ class AddedHooks:
         first, self._searched_up_to = self._searched_up_to, RemovableHandle.next_id
         if first == self._searched_up_to:
             return
-        by_module = map(attrgetter("_parameters"), self._modules)
+        modules = list(self._modules.values())
+        by_module = map(attrgetter("_parameters"), modules)
         parameters = [one for held in by_module for one in held.values() if one is not None]
         holders = chain(
-            *map(_OF_MODULE, self._modules), *map(_OF_PARAMETER, parameters), self._of_optimizers
+            *map(_OF_MODULE, modules), *map(_OF_PARAMETER, parameters), self._other_holders
         )
         for holder in filter(None, holders):
             for number, hook in holder.items():

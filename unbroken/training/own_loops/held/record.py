@@ -103,6 +103,7 @@ class Record(msgspec.Struct, omit_defaults=True):
             A restart that has other numbers stops.
         layers: By path, the class and options of the layers that training has replaced, or "" for
             a removed one. A restart that has other layers stops.
+        modes: By path, the flag `training` of the modules beside the model, if it has changed.
         has_container_attributes: Whether the script has subclasses of dict, list, deque or set
             whose attributes were searched too. Older versions did not search those attributes.
         saved, copies: The first format's counterparts of `changes`, by path.
@@ -122,6 +123,7 @@ class Record(msgspec.Struct, omit_defaults=True):
     counters: dict[str, int] = {}
     hooks: dict[str, int] = {}
     layers: dict[str, str] = {}
+    modes: dict[str, bool] = {}
     has_container_attributes: bool = False
     saved: dict[str, FirstFormatValue] = {}
     copies: dict[str, FirstFormatCopy] = {}
