@@ -37,7 +37,7 @@ KILL_STEP = 28
 VARYING = re.compile(
     r"%\||\^C"  # what only a terminal shows
     r"|^(snapshot|stragglers) "  # the host's speed
-    r"|^ +(rescued:|a replica)"  # short steps have another reason
+    r"|SIGKILL; step|^ +(rescued:|a replica)"  # short steps have another reason
 )
 """The lines of the guide's transcripts that another machine or a tiny model need not print."""
 

@@ -18,12 +18,19 @@ class Crash(Exception):
 
 def train(folder, run, crash_at=None, **settings):
     class Schedule(TrainerCallback):
+        squash = staticmethod(torch.tanh)
+
         def on_step_end(self, args, state, control, model, **_):
             if state.global_step == 2:
                 model.config.summary_first_dropout = 0.5
                 model.generation_config.max_new_tokens = 7
                 model.transformer.drop.p = 0.5
                 args.max_grad_norm = 0.01
+                self.squash = torch.nn.functional.softplus
+                model.lm_head.weight.scale = 0.5
+            if state.global_step == 6:
+                weight = model.lm_head.weight
+                weight.data = self.squash(weight.data) * getattr(weight, "scale", 1)
 
         def on_step_begin(self, args, state, control, **_):
             if state.global_step == crash_at:

@@ -23,11 +23,12 @@ from __future__ import annotations
 import gc
 import io
 import itertools
+import operator
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from inspect import isgeneratorfunction
 from types import FrameType, GeneratorType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, SupportsIndex
 
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
@@ -139,9 +140,19 @@ class Cursor:
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """The class of a wrapped DataLoader iterator, so that `isinstance` checks still hold."""
+        """The class of the wrapped iterator, so that the script's `isinstance` checks hold."""
         iterator = vars(self).get("_iterator")
-        return iterator.__class__ if isinstance(iterator, _BaseDataLoaderIter) else Cursor
+        return Cursor if iterator is None else iterator.__class__
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        """A copy must not advance this iterator."""
+        return self._iterator.__reduce_ex__(protocol)
+
+    def __repr__(self) -> str:
+        return repr(self._iterator)
+
+    def __length_hint__(self) -> int:
+        return operator.length_hint(self._iterator)
 
     def __iter__(self) -> Cursor:
         return self

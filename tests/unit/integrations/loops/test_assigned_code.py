@@ -1,4 +1,4 @@
-"""A function, a mode or a wrapper that an earlier epoch has chosen is there after a restart."""
+"""A function, a mode, a tag or a wrapper from an earlier epoch is there after a restart."""
 
 import os
 
@@ -48,6 +48,9 @@ for epoch in range(3):
             "(averaging and averaging.step()) or 1",
         ),
         ("teacher = small_model()", "teacher.eval()", "1 + teacher[1].training"),
+        ("", "model[0].bias.org = torch.rand(())", "getattr(model[0].bias, 'org', 1)"),
+        ("model[0].bias.org = torch.ones(())", "model[0].bias.org.add_(1)", "model[0].bias.org"),
+        ("optimizer.stage = 1", "optimizer.stage += 1", "optimizer.stage"),
         ("", "model = torch.nn.Sequential(model, torch.nn.Tanh())", "1"),
     ],
     ids=[
@@ -59,6 +62,9 @@ for epoch in range(3):
         "method",
         "SWALR",
         "a teacher's mode",
+        "new tag",
+        "written tag",
+        "an optimizer's tag",
         "wrapper",
     ],
 )

@@ -1,4 +1,4 @@
-"""A script that edits its sampler through the loader gets the plain command's batches."""
+"""A script that looks at or edits its loader and its iterators finds no wrapper in the way."""
 
 import pytest
 
@@ -43,3 +43,20 @@ def test_it_ends_with_the_plain_weights(tmp_path, name, failures):
     for updates in failures:
         assert script.attached(fail_after=updates, every=1) is None
     assert script.attached() == expected and not script.findings()
+
+
+def test_a_counted_iterator_looks_like_the_scripts_own(tmp_path):
+    script = Script(
+        tmp_path,
+        """
+        import inspect, operator
+        listed, counter, made = iter(list(range(99))), itertools.count(), (n for n in range(99))
+        for _ in range(6):
+            update(torch.randn(4, 8) * (next(listed) + next(counter) + next(made)))
+            peeked = next(copy.copy(listed))
+            result = peeked, operator.length_hint(listed), repr(counter), inspect.isgenerator(made)
+        """,
+    )
+    expected = script.plain()
+    assert script.attached(fail_after=4, every=1) is None
+    assert script.attached() == expected

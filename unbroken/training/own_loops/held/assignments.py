@@ -24,6 +24,7 @@ from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT
 from unbroken.training.own_loops.held.graph import HeldGraph, Owner
 from unbroken.training.own_loops.held.record import Change
+from unbroken.training.own_loops.held.tags import Tags
 
 _DURATION = re.compile(r"(?<![a-z])(time|runtime|elapsed|duration|deadline|seconds)(?![a-z])")
 
@@ -66,6 +67,7 @@ class AssignmentTracker:
             path: _version_of(value)
             for path, value in {**graph.optimizers, **graph.with_gradients}.items()
         }
+        self._tags = Tags(graph.taggable)
         graph.watch()
 
     def find(self) -> list[Assignment]:
@@ -82,6 +84,10 @@ class AssignmentTracker:
             Assignment(path, None, path, value)
             for path, value in graph.with_state.items()
             if state_of(value) != self._initial_states.get(path)
+        ]
+        found += [
+            Assignment(path, key, f"{path[1:]}.{key}", value)
+            for path, key, value in self._tags.changed()
         ]
         for path, optimizer in graph.optimizers.items():
             if self._has_ever_changed(path, optimizer):

@@ -55,6 +55,7 @@ from unbroken.training.own_loops.held.code_follower import CodeFollower
 from unbroken.training.own_loops.held.counters import plain_counting_objects
 from unbroken.training.own_loops.held.loop_variables import LoopVariables
 from unbroken.training.own_loops.held.roots import Roots, frame_of
+from unbroken.training.own_loops.held.tags import tags_of
 
 MAX_DEPTH = 32
 """The limit of the walk's recursion. Deeper objects are queued, and visited afterwards."""
@@ -126,6 +127,7 @@ class HeldGraph(ObjectGraph):
         with_gradients: The optimized parameters outside the models, by the path of their gradient.
             The Hugging Face Trainer clears only the model's gradients, so these gradients add up
             from step to step, and are state.
+        taggable: The trained parameters and torch's optimizers, by path. See `tags`.
         registries: The paths of the dicts `_parameters`, `_buffers` and `_modules` of untrained
             modules.
         classes: The class that each path had. An entry stays when the object is forgotten.
@@ -142,6 +144,7 @@ class HeldGraph(ObjectGraph):
         self.tensors: dict[str, Any] = {}
         self.optimizers: dict[str, Optimizer] = {}
         self.with_gradients: dict[str, torch.Tensor] = {}
+        self.taggable: dict[str, Any] = {}
         self.registries: set[str] = set()
         self.classes: dict[str, type] = {}
         self.ignored_ids = set(roots.ignored_ids)
@@ -202,6 +205,25 @@ class HeldGraph(ObjectGraph):
                 self._add_optimized(f"{path} parameter {number}", parameter, path)
         self._add_counting_objects({**roots.named(), **self.objects})
         self.walk_container_attributes()
+        self._add_tags(parts)
+
+    def _add_tags(self, parts: Parts) -> None:
+        """Fill `taggable`, and add the values of the set-up's tags. An engine has its own tags."""
+        if parts.engines or parts.divider is not None:
+            return
+        self.taggable = {
+            path: value
+            for path, value in self.objects.items()
+            if path.startswith(":")
+            and (type(value) is nn.Parameter or type(value).__module__.startswith("torch.optim."))
+            and not issubclass(type(value), LRScheduler)
+        }
+        self.owners |= dict.fromkeys(self.taggable, Owner(":tags", is_in_model=True))
+        for path, value in self.taggable.items():
+            for name, tag in tags_of(value).items() if vars(value) else ():
+                if kind_of(tag) is not Kind.CODE:
+                    self.add(f"{path[1:]}.{name}", tag)
+        self.walk()
 
     # -- looking up --------------------------------------------------------------------------------
 

@@ -51,7 +51,7 @@ class Fate(enum.Enum):
     """Tensors, random generators, and the plain values of training state."""
 
     IGNORED = enum.auto()
-    """Neither saved nor mentioned: files, locks, functions, activations, and tensors that another
+    """Neither saved nor mentioned: files, locks, closures, activations, and tensors that another
     part of the snapshot holds.
     """
 
@@ -192,7 +192,8 @@ class Selection:
         kind = kind_of(one.value)
         is_activation = kind is Kind.TENSOR and not one.value.is_leaf
         if (is_activation or kind is Kind.CODE) and self.graph.path_of(one.value) is None:
-            return Fate.IGNORED
+            is_named_code = kind is Kind.CODE and one.change.node[0] == "new"
+            return Fate.SAVED if is_named_code else Fate.IGNORED
         # Such as a variable `losses = []`, which a script that calls unbroken fills for a plot.
         collects_outputs = owner.is_container and not (
             self._is_attached or owner.has_tensors or owner in self.assignments.owners_with_metrics

@@ -1,0 +1,52 @@
+"""Find the *tags* that training sets: a script's own attributes on a parameter or an optimizer.
+
+    parameter.org = parameter.data.clone()    a binary network keeps its real weights there
+    optimizer.num_skipped += 1
+
+A model has thousands of parameters and mostly no tag, so they are no holders of the graph.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from unbroken.state.discovery import entries, origins
+
+_OF_LIBRARIES = ("_", "ds_", "grad_sample", "main_grad", "summed_grad")
+"""The prefixes of what DeepSpeed, Opacus and Transformer Engine keep on parameters."""
+
+
+def tags_of(value: Any) -> dict[str, Any]:
+    """Return those attributes of a library's object that no library has put there."""
+    found = {name: one for name, one in vars(value).items() if not name.startswith(_OF_LIBRARIES)}
+    cls: Any = type(value)
+    return {name: one for name, one in found.items() if name not in origins.library_attributes(cls)}
+
+
+class Tags:
+    """Compares the tags of some objects, by path, with those that the set-up has given them."""
+
+    def __init__(self, objects: Mapping[str, Any]) -> None:
+        self._objects = objects
+        self._attributes = list(map(vars, objects.values()))
+        self._contents = entries.Contents(self._attributes)
+        self._first = self._now = self._read()
+
+    def changed(self) -> Iterator[tuple[str, str, Any]]:
+        """Yield the object's path, the name and the value of each new or assigned tag."""
+        if not self._contents.are_unchanged():
+            self._contents, self._now = entries.Contents(self._attributes), self._read()
+        for (path, name), value in self._now.items():
+            if (path, name) not in self._first or not entries.is_same(
+                self._first[path, name], value
+            ):
+                yield path, name, value
+
+    def _read(self) -> dict[tuple[str, str], Any]:
+        return {
+            (path, name): tag
+            for path, value in self._objects.items()
+            if vars(value)
+            for name, tag in tags_of(value).items()
+        }
