@@ -301,7 +301,8 @@ class TrainingState:
                 f"({what} {key}".strip() + ")": type(value).__name__
                 for key, value in objects.items()
             }
-        return found | self.models.structure()
+        held = self.parts.held
+        return found | self.models.structure() | ({} if held is None else held.first_layers())
 
     def split(self, degree: int) -> dict[str, str]:
         """Describe how tensor parallelism of this degree splits the parameters, which affects the

@@ -9,6 +9,14 @@ from tests.rigs.scripts_in_process import Script
 
 MASK = "model[0].weight.register_hook(lambda gradient: gradient * torch.eye(16, 8))"
 SCALE = "model[0].register_forward_hook(lambda module, inputs, output: output / 2)"
+DOUBLED = """
+class Doubled(torch.nn.Module):
+    def __init__(self, layer):
+        super().__init__()
+        self.weight, self.bias = layer.weight, layer.bias
+    def forward(self, rows):
+        return 2 * rows @ self.weight.T + self.bias
+"""
 
 
 def script_of(folder, *, set_up="", epoch="pass", step="pass"):
@@ -66,13 +74,12 @@ def test_a_hook_that_the_restart_adds_again_is_no_loss(tmp_path, where):
     [
         ("model[0].weight.register_hook(torch.sign)", "hooks.sign"),
         ("optimizer.register_step_post_hook(lambda *_: model[0].bias.data.abs_())", "hooks.lambda"),
-        ("model[1] = torch.nn.Sigmoid()", "model.1"),
-        ("model[1] = torch.nn.Dropout(0.5)", "model.1"),
+        ("model[0] = Doubled(model[0])", "model.0"),
     ],
-    ids=["operator", "of the optimizer", "other layer", "other options"],
+    ids=["operator", "of the optimizer", "a layer with weights"],
 )
 def test_a_restart_with_the_first_model_stops(tmp_path, change, name):
-    script = script_of(tmp_path, step=f"if (epoch, number) == (0, 1): {change}")
+    script = script_of(tmp_path, set_up=DOUBLED, step=f"if (epoch, number) == (0, 1): {change}")
     script.attached(fail_after=12, every=1)
     assert f"{name} could not be restored" in script.refusal()
 
@@ -82,12 +89,14 @@ def test_a_restart_with_the_first_model_stops(tmp_path, change, name):
     [
         {"epoch": "if epoch >= 1: model[1] = torch.nn.Sigmoid()"},
         {"step": "model[1] = torch.nn.Dropout(number / 10)"},
+        {"step": "if (epoch, number) == (0, 1): model[1] = torch.nn.Sigmoid()"},
+        {"step": "if (epoch, number) == (0, 1): model[1] = torch.nn.Dropout(0.5)"},
     ],
-    ids=["in each epoch", "in each step"],
+    ids=["in each epoch", "in each step", "once", "with other options"],
 )
-def test_a_layer_that_the_restart_replaces_again_is_no_loss(tmp_path, where):
+def test_a_replaced_layer_without_weights_is_no_loss(tmp_path, where):
     script = script_of(tmp_path, **where)
     expected = script.plain()
     script.attached(fail_after=8, every=1)
     script.attached(fail_after=5, every=1)
-    assert script.attached() == expected
+    assert script.attached() == expected and not script.findings()

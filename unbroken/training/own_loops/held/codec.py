@@ -237,16 +237,19 @@ class HeldEncoder(InitialEntriesEncoder):
     def _source_of(self, module: nn.Module) -> str | None:
         """Return the name of a trained module of the same class and with the same layers.
 
-        Returns None if there is none, or if `module` has a parameter such as a DTensor.
+        Returns None if there is none, or if `module` has a parameter such as a DTensor. A new
+        layer of the model itself has none either, because a restart lacks it.
         """
         if module not in _source_cache:
+            layers = trained_modules(self._models)
             alike = (
                 name
-                for name, trained in trained_modules(self._models).items()
+                for name, trained in layers.items()
                 if type(trained) is type(module) and _layout(trained) == _layout(module)
             )
             is_plain = all(map(tensors.is_plain, module.parameters()))
-            _source_cache[module] = next(alike, None) if is_plain else None
+            is_layer = any(one is module for one in layers.values())
+            _source_cache[module] = next(alike, None) if is_plain and not is_layer else None
         return _source_cache[module]
 
 

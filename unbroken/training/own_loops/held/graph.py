@@ -130,6 +130,7 @@ class HeldGraph(ObjectGraph):
         taggable: The trained parameters and torch's optimizers, by path. See `tags`.
         registries: The paths of the dicts `_parameters`, `_buffers` and `_modules` of untrained
             modules.
+        layer_registries: The paths of the dicts `_modules` of trained modules.
         classes: The class that each path had. An entry stays when the object is forgotten.
         ignored_ids: The ids of the objects that are not searched.
         savable_datasets: See `Roots.datasets`.
@@ -146,6 +147,7 @@ class HeldGraph(ObjectGraph):
         self.with_gradients: dict[str, torch.Tensor] = {}
         self.taggable: dict[str, Any] = {}
         self.registries: set[str] = set()
+        self.layer_registries: set[str] = set()
         self.classes: dict[str, type] = {}
         self.ignored_ids = set(roots.ignored_ids)
         self.savable_datasets = roots.datasets
@@ -206,6 +208,10 @@ class HeldGraph(ObjectGraph):
         self._add_counting_objects({**roots.named(), **self.objects})
         self.walk_container_attributes()
         self._add_tags(parts)
+        for path, module in self._trained_modules.items():
+            if type(module._modules) is dict and module._modules:
+                self.layer_registries.add(f"{path} modules")
+                self._add_registry(path, "modules", module._modules)
 
     def _add_tags(self, parts: Parts) -> None:
         """Fill `taggable`, and add the values of the set-up's tags. An engine has its own tags."""

@@ -147,6 +147,10 @@ class HeldState:
             return _has_first_model
         return _is_whole if self._record.lost_data else None
 
+    def first_layers(self) -> dict[str, str]:
+        """Describe the layers that training has replaced, as a restarted script builds them."""
+        return self._layers.first_descriptions()
+
     def objects(self) -> dict[str, Any]:
         """Return the script's objects by path. Call after the start-up hooks."""
         return {**self._ensure_selection().graph.objects, **self._roots().named()}
@@ -406,9 +410,8 @@ class HeldState:
 
     def _lacking_model_changes(self) -> list[str]:
         """Return the hooks and layers that training had changed, and this process has not."""
-        saved = {**self._record.hooks, **self._record.layers}
-        live = {**self._hooks.read(), **self._layers.read()}
-        lacking = (name for name, change in saved.items() if live.get(name) != change)
+        record = self._record
+        lacking = self._hooks.differing(record.hooks) + self._layers.differing(record.layers)
         return list(filterfalse(self._variables.leaves, lacking))
 
     def _overwritten_since_restore(self, graph: HeldGraph) -> set[str]:

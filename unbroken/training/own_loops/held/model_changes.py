@@ -1,8 +1,8 @@
-"""Notice the changes to a model that no snapshot can hold: added hooks and replaced layers.
+"""Notice the changes to a model that a restart may lack: added hooks and replaced layers.
 
     if step == 1000:
         layer.weight.register_hook(lambda gradient: gradient * mask)
-        model.activation = nn.ReLU()
+        model.head = QuantizedHead(model.head)
 
 A restart from step 1,500 skips those lines, and would train another model. So a snapshot lists the
 changes, and a restart compares its own list once the start of the epoch has run again.
@@ -72,6 +72,11 @@ class AddedHooks:
         counts.subtract(self._initial)
         return {name: num for name, num in counts.items() if num and name not in self._renewed}
 
+    def differing(self, saved: Mapping[str, int]) -> list[str]:
+        """Return the names whose count is not that of `saved`, an earlier result of `read`."""
+        now = self.read()
+        return [name for name, num in saved.items() if now.get(name) != num]
+
     def _counts(self) -> Counter[str]:
         return Counter(name for name, _ in self._hooks.values())
 
@@ -124,11 +129,21 @@ class ReplacedLayers:
             }
             self._renewed |= self._replaced & paths
             self._replaced |= paths
-        now = {
-            path: describe_module(self._layers[path]) if path in self._layers else ""
-            for path in sorted(self._replaced - self._renewed)
-        }
+        now = self._describe(sorted(self._replaced - self._renewed), self._layers)
         return {path: text for path, text in now.items() if text != self._initial[path]}
+
+    def differing(self, saved: Mapping[str, str]) -> list[str]:
+        """Return the paths whose layer is not that of `saved`, an earlier result of `read`."""
+        now = self._describe(saved, self._read_layers() if saved else {})
+        return [path for path in saved if now[path] != saved[path]]
+
+    @staticmethod
+    def _describe(paths: Iterable[str], layers: Mapping[str, nn.Module]) -> dict[str, str]:
+        return {path: describe_module(layers[path]) if path in layers else "" for path in paths}
+
+    def first_descriptions(self) -> dict[str, str]:
+        """Describe the set-up's layers that `read` has found replaced, by name in the model."""
+        return {path.removeprefix("model."): self._initial[path] for path in self._replaced}
 
     def _read_layers(self) -> dict[str, nn.Module]:
         return {

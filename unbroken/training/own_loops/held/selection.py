@@ -115,6 +115,7 @@ class Selection:
             one
             for one in self.assignments.find()
             if one.name not in self._large_and_left and not self._variables.names(one.name)
+            if not (one.path in self.graph.layer_registries and _is_part_of_model(one.value))
         ]
         fates = dict(self._large_and_left)
         incomplete_owners: set[Owner] = set()
@@ -285,6 +286,13 @@ class Selection:
     def _owner_of(self, one: EncodedChange) -> Owner:
         """Return the owner of the changed object. The path of a gradient has none of its own."""
         return self.graph.owners.get(one.change.path, self.graph.owners[NO_PARENT])
+
+
+def _is_part_of_model(layer: Any) -> bool:
+    """Return True for a new layer with tensors. The model's pieces have those, and no change."""
+    return kind_of(layer) is Kind.MODULE and any(
+        one._parameters or one._buffers for one in layer.modules()
+    )
 
 
 def _is_few_numbers(value: Any) -> bool:
