@@ -94,6 +94,9 @@ def _join(prefix: str, name: str) -> str:
 class ModelState:
     """Lists the pieces of a run's models (`items`), and loads them back (`check`, then `restore`).
 
+    Args:
+        has_held: The held state is saved too, which has the new layers without tensors.
+
     Attributes:
         summed: Names of the integer buffers whose increments are added up over the units of a step.
         first_ranks_buffers: In a checkpoint of release 0.1.0, the first rank's values of the
@@ -101,8 +104,11 @@ class ModelState:
     """
 
     @unchanging()
-    def __init__(self, models: Mapping[str, nn.Module], device: torch.device) -> None:
+    def __init__(
+        self, models: Mapping[str, nn.Module], device: torch.device, *, has_held: bool = False
+    ) -> None:
         self.models = models
+        self._has_held = has_held
         self.device = device
         fp8_scales.allow_loading()
         self.summed: set[str] = set()
@@ -115,7 +121,8 @@ class ModelState:
             if sharded.fsdp1_handles({key: model}) or zero3.has_partitions(model)
         }
         self._with_state_dict = {key: model for key, model in models.items() if key not in flat}
-        self._known_modules = set(self.modules())
+        self._first_modules = frozenset(self.modules())
+        self._known_modules = set(self._first_modules)
         self._lazy = {
             module: (type(module), describe_module(module))
             for module in self.lazy_modules().values()
@@ -196,13 +203,23 @@ class ModelState:
 
         A lazy module keeps the description that it started with.
         """
+        held = self._held_layers()
+        modules = {name: one for name, one in self.modules().items() if name not in held}
         # Under FSDP1, extra_repr() may show the size of this rank's shard.
         if len(self._with_state_dict) < len(self.models):
-            return {name: sharded.class_name(module) for name, module in self.modules().items()}
+            return {name: sharded.class_name(module) for name, module in modules.items()}
         return {
             name: self._lazy[module][1] if module in self._lazy else describe_module(module)
-            for name, module in self.modules().items()
+            for name, module in modules.items()
         }
+
+    def _held_layers(self) -> set[str]:
+        """Return the layers without tensors that training has added, such as a loss that the first
+        forward pass builds. A restart gets them only with the held state, after the model's pieces.
+        """
+        modules = self.modules()
+        new = modules.keys() - self._first_modules if self._has_held else ()
+        return {name for name in new if not has_tensors(modules[name])}
 
     def changed_options(self) -> dict[str, Option]:
         """Return the dropout rates and normalization options that have changed since the script
@@ -236,8 +253,13 @@ class ModelState:
                 for item in items
             ]
             items += flatten(own, _RANK_BUFFERS, kind="cache", scope="rank")
+        held = self._held_layers()
         modes = {
-            key: {name: module.training for name, module in names.modules(model)}
+            key: {
+                name: module.training
+                for name, module in names.modules(model)
+                if not held or _join(key, name) not in held
+            }
             for key, model in self.models.items()
         }
         items += flatten(folded(modes), "/model/modes", kind="mode")
@@ -678,7 +700,7 @@ class ModelState:
         }
 
     def _warn_of_new_modules(self) -> None:
-        if new := sorted(self.modules().keys() - self._known_modules):
+        if new := sorted(self.modules().keys() - self._known_modules - self._held_layers()):
             self._known_modules.update(new)
             logger.warning(
                 f"Modules {new[:5]} were added during training. Their state is saved, but a "
@@ -706,6 +728,11 @@ def _is_quantized_shard(tensor: torch.Tensor) -> bool:
 
 def _optional(pieces: Pieces, pointer: str) -> Any:
     return rebuild(pieces, pointer) if pointer in pieces else ()
+
+
+def has_tensors(module: nn.Module) -> bool:
+    """Return True if a module or one of its layers has a parameter or a buffer."""
+    return any(one._parameters or one._buffers for one in module.modules())
 
 
 def describe_module(module: nn.Module) -> str:

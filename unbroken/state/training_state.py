@@ -107,7 +107,9 @@ class TrainingState:
         )
         self._divider = parts.divider
         of_engine = None if self._divider is None else self._divider.model_state(streams.device)
-        self.models = of_engine or ModelState(parts.models, streams.device)
+        self.models = of_engine or ModelState(
+            parts.models, streams.device, has_held=parts.held is not None
+        )
         check_optimizers(parts)
         check_schedulers(parts)
         self.notes = unknown_schedule(parts)

@@ -156,3 +156,21 @@ habit(
     handles.append(next(model.parameters()).register_hook(lambda grad: grad / (1 + epoch)))
     """,
 )
+habit(
+    "state",
+    "builds_a_layer_on_first_use",
+    2,
+    "LAVIS",
+    top="""
+    class Lazy(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.squash = None
+
+        def forward(self, rows):
+            if self.squash is None:
+                self.squash = torch.nn.Softsign()
+            return self.squash(rows)
+    """,
+    model="model.append(Lazy())",
+)

@@ -124,11 +124,11 @@ CREATED = {
     "defaultdict": (lambda n: defaultdict(list, a=n), lambda value: value["a"]),
     "list's subclass": (lambda n: History([n]), lambda value: value.last()),
     "text's subclass": (Name, int),
+    "factory": (lambda n: defaultdict(zero, a=n), lambda value: value["a"] + value["b"]),
 }
 FILLED = {
     "metric": (metric, lambda value: value.compute().item()),
     "optimizer": (optimizer, lambda value: value.param_groups[0]["lr"]),
-    "factory": (lambda n: defaultdict(zero, a=n), lambda value: value["a"] + value["b"]),
 }
 VALUES = CREATED | FILLED
 
@@ -178,7 +178,6 @@ def test_an_object_that_the_set_up_lacks_is_created_or_named(said):
     assert [text.split()[0] for text in said.messages] == [
         "state.metric:",
         "state.optimizer:",
-        "state.factory:",
     ]
 
 

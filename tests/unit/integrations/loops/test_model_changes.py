@@ -17,6 +17,17 @@ class Doubled(torch.nn.Module):
     def forward(self, rows):
         return 2 * rows @ self.weight.T + self.bias
 """
+LAZY = """
+class Lazy(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.squash = None
+    def forward(self, rows):
+        if self.squash is None:
+            self.squash = torch.nn.Tanh()
+        return self.squash(rows)
+model.append(Lazy())
+"""
 
 
 def script_of(folder, *, set_up="", epoch="pass", step="pass"):
@@ -91,10 +102,12 @@ def test_a_restart_with_the_first_model_stops(tmp_path, change, name):
         {"step": "model[1] = torch.nn.Dropout(number / 10)"},
         {"step": "if (epoch, number) == (0, 1): model[1] = torch.nn.Sigmoid()"},
         {"step": "if (epoch, number) == (0, 1): model[1] = torch.nn.Dropout(0.5)"},
+        {"step": "if (epoch, number) == (0, 1): model.append(torch.nn.Tanh())"},
+        {"set_up": LAZY},
     ],
-    ids=["in each epoch", "in each step", "once", "with other options"],
+    ids=["in each epoch", "in each step", "once", "with other options", "appended", "on first use"],
 )
-def test_a_replaced_layer_without_weights_is_no_loss(tmp_path, where):
+def test_a_new_layer_without_weights_is_no_loss(tmp_path, where):
     script = script_of(tmp_path, **where)
     expected = script.plain()
     script.attached(fail_after=8, every=1)

@@ -154,7 +154,7 @@ def test_a_new_optimizer_with_a_hook_is_named(tmp_path, capsys):
     assert "optimizer could not be restored" in script.refusal() and not script.num_updates
 
 
-@pytest.mark.parametrize("value", ["torch.neg", "lambda row: -row"])
+@pytest.mark.parametrize("value", ["copy.copy", "lambda row, by=step: -by * row"])
 def test_I38_a_transform_that_the_script_has_replaced_stops_the_resume(tmp_path, value):
     text = f"""
         class Rows(torch.utils.data.Dataset):
@@ -181,6 +181,7 @@ REPLACING = """
 for step in range(30):
     if step == {at}:
         optimizer = torch.optim.Adam(model.parameters())
+        optimizer.register_step_pre_hook(lambda *_: None)
     update(torch.randn(4, 8))
 """
 

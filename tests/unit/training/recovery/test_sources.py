@@ -4,6 +4,7 @@ of its object (I3).
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -173,6 +174,7 @@ def test_I3_a_slot_whose_index_is_damaged_is_named_and_nothing_stays_open(agent:
     plan = memory_plan(agent)
     (slot,) = agent.table.find(plan.slots[1:2])
     os.pwrite(slot.fd, b"\xff", 4096 + 20)
+    gc.collect()  # or it may close an earlier test's file in between
     before = len(os.listdir("/proc/self/fd"))
     with pytest.raises(
         Damaged, match="rank 1, generation 2, step 5: index does not match its digest"

@@ -208,10 +208,17 @@ class HeldGraph(ObjectGraph):
         self._add_counting_objects({**roots.named(), **self.objects})
         self.walk_container_attributes()
         self._add_tags(parts)
+        self._add_layer_registries()
+
+    def _add_layer_registries(self) -> None:
+        """Watch for new layers in the trained modules. A library's innermost ones get none."""
         for path, module in self._trained_modules.items():
-            if type(module._modules) is dict and module._modules:
-                self.layer_registries.add(f"{path} modules")
-                self._add_registry(path, "modules", module._modules)
+            cls: Any = type(module)
+            may_get_layers = module._modules or not origins.is_library_class(cls)
+            if type(module._modules) is dict and may_get_layers:
+                self.registries.add(name := f"{path} modules")
+                self.layer_registries.add(name)
+                self.add(name, module._modules, path)
 
     def _add_tags(self, parts: Parts) -> None:
         """Fill `taggable`, and add the values of the set-up's tags. An engine has its own tags."""

@@ -1,7 +1,7 @@
 """Notice the changes to a model that a restart may lack: added hooks and replaced layers.
 
     if step == 1000:
-        layer.weight.register_hook(lambda gradient: gradient * mask)
+        mask_gradients(layer)    # with a hook on its weight
         model.head = QuantizedHead(model.head)
 
 A restart from step 1,500 skips those lines, and would train another model. So a snapshot lists the
@@ -102,7 +102,7 @@ class AddedHooks:
 class ReplacedLayers:
     """Finds the layers that training has replaced or removed. Create it after the set-up.
 
-    A further layer has pieces of its own, so a restart that lacks it fails to load them.
+    A further layer is saved as an assignment. With tensors, it does not fit a restart's model.
     """
 
     def __init__(self, models: Mapping[str, nn.Module]) -> None:

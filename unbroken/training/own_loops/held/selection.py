@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from unbroken.state import model_state
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.training.own_loops.held.assignments import AssignmentTracker, names_duration
@@ -290,9 +291,7 @@ class Selection:
 
 def _is_part_of_model(layer: Any) -> bool:
     """Return True for a new layer with tensors. The model's pieces have those, and no change."""
-    return kind_of(layer) is Kind.MODULE and any(
-        one._parameters or one._buffers for one in layer.modules()
-    )
+    return kind_of(layer) is Kind.MODULE and model_state.has_tensors(layer)
 
 
 def _is_few_numbers(value: Any) -> bool:
