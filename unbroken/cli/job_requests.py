@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from unbroken.checkpoint.reference import parse_place
+from unbroken.cli.other_trainings import last_training
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.host.os import is_alive
 from unbroken.core.journal.records import CommitEntry
@@ -57,6 +58,11 @@ class RunningJob:
         """The folders and lineages that the job may be writing. A rollback adds one."""
         with naming(self.root):
             self._status = status_at(self.root, unix_time(self._clock))
+
+    def in_present_training(self) -> RunningJob:
+        """Return the same job in the folder that it writes. It may have begun a later training."""
+        last = self.root if self._status.is_live else last_training(self.root)
+        return self if last == self.root else RunningJob(last)
 
     def stop(self) -> bool:
         """Return when the job has ended, or False if none was running."""

@@ -32,8 +32,11 @@ def stop(directory: DirArgument, as_json: JsonOption = False) -> None:
 
         job = RunningJob(directory)
         was_running = job.stop()
-        step = job.newest_step()
-    text = "Stopped before the first checkpoint." if step is None else f"Stopped at step {step:,}."
+        present = job.in_present_training()
+        step = present.newest_step()
+    where = "" if present is job else f" in {present.root}"
+    text = "Stopped before the first checkpoint" if step is None else f"Stopped at step {step:,}"
+    text = f"{text}{where}."
     text = f"{text} The same command continues." if was_running else f"No job runs in {directory}."
     _print(text, as_json, step=step, was_running=was_running)
 
@@ -49,8 +52,13 @@ def save(
     with errors_as_exit_codes(as_json), showing_progress("Saving", as_json):
         from unbroken.cli.job_requests import RunningJob
 
-        step = RunningJob(directory).save(keep=keep)
-    _print(f"Saved step {step:,}{' as a milestone' * keep}.", as_json, step=step, milestone=keep)
+        job = RunningJob(directory)
+        present = job.in_present_training()
+        step = present.save(keep=keep)
+    where = "" if present is job else f" in {present.root}"
+    _print(
+        f"Saved step {step:,}{where}{' as a milestone' * keep}.", as_json, step=step, milestone=keep
+    )
 
 
 def rollback(

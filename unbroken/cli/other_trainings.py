@@ -64,6 +64,20 @@ def describe_other_trainings(reference: str) -> str:
     return " ".join(sentences)
 
 
+def last_training(directory: str) -> str:
+    """Return the folder of the last training that the command attached to `directory` has begun."""
+    from unbroken.same_training.runs import MAX_GAP
+
+    directory_of = Attachment(directory=directory).directory_of
+    own = _read_note(directory)
+    last = number = 1
+    while own is not None and (number := number + 1) <= last + MAX_GAP:
+        note = _read_note(directory_of(number))
+        if note is not None and (note.number == number or _is_same_command(own, note)):
+            last = number
+    return directory_of(last)
+
+
 class _Place(NamedTuple):
     """A run's folder, as the folder that was attached and the run's number there."""
 

@@ -399,7 +399,7 @@ def _phase_of_run(records: Records, run: RunRecords, step: int) -> tuple[Phase, 
     if stopped := attempt.events.get(STOPPED.name):
         return _after_stop(stopped, is_live=records.writer == "live")
     if CLOSED.name in attempt.events:
-        return "stopped", "the script ended"
+        return "stopped", "its training has ended"
     if records.writer == "suspended":
         return "suspended", "its processes are suspended, as by Ctrl-Z or SIGSTOP"
     if records.writer == "silent":

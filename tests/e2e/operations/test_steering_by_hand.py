@@ -126,3 +126,21 @@ def test_a_job_is_stopped_in_its_preparation(tmp_path, start):
     job.wait_for((tmp_path / "work/ready").exists, "it prepares")
     assert ask("stop", job.run) == {"step": None, "was_running": True}
     job.finish(143, timeout_s=30)
+
+
+def test_a_job_is_saved_and_stopped_in_its_second_training(tmp_path, start):
+    work = tmp_path / "job/work"
+    work.mkdir(parents=True)
+    (work / "first.py").write_text(SCRIPT.replace("range(3000)", "range(2)"))
+    both = "torchrun --standalone first.py && torchrun --standalone train.py"
+    job = start(tmp_path / "job", ["sh", "-c", both], "first")
+    second = job.run.with_name("run-2")
+
+    def has_trained():
+        lease = read_lease(*locate(str(second))) if (second / "run.json").exists() else None
+        return lease is not None and (lease.status.get("last_applied") or 0) > 3
+
+    job.wait_for(has_trained, "the second training")
+    saved, stopped = ask("save", job.run), ask("stop", job.run)
+    job.finish(143)
+    assert 3 < saved["step"] <= stopped["step"] == unbroken.open(second).steps()[-1].step
