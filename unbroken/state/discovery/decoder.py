@@ -146,15 +146,17 @@ class Decoder:
                 if (function := functions.function_at(*place)) is None:
                     raise Missing(is_harmless=not self._is_of_set_up(live))
                 return function
-            # The snapshot would have named the set-up's own function by its path.
             case ["code", *address] if (code := functions.code_at(*address)) is not None:
-                if self._is_of_set_up(code):
+                # The snapshot would have named the set-up's own function by its path, so the
+                # script has defined that name again.
+                is_own = type(code) is FunctionType and self.graph.is_from_project(code)
+                if is_own and self._is_of_set_up(code):
                     raise Lost
                 return code
             case ["method", owner, *address] if function := functions.code_at(*address):
                 return MethodType(function, self.value(owner, ABSENT))
-            case ["code" | "method", *_] if callable(live):  # its module is not imported yet
-                return live
+            case ["code" | "method", *_] if callable(live) and not self._is_of_set_up(live):
+                return live  # its module is not imported yet
             case ["exhausted"]:
                 return iter(())
             case ["bytearray", data]:
