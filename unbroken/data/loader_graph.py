@@ -26,7 +26,7 @@ import numpy as np
 from torch.utils.data import Dataset
 
 from unbroken.state.discovery import entries, origins
-from unbroken.state.discovery.graph import ObjectGraph
+from unbroken.state.discovery.graph import ObjectGraph, label_of
 from unbroken.state.discovery.kinds import Kind, kind_of
 
 MAX_MEMBERS = 256
@@ -188,10 +188,8 @@ class LoaderGraph(ObjectGraph):
         elif kind_of(value) is not Kind.CODE:
             yield from (entries.read(value) or {}).items()
         elif type(value) is FunctionType and self.is_from_project(value):
-            mentioned = (
-                (name, value.__globals__.get(name)) for name in origins.names_in(value.__code__)
-            )
-            yield from ((name, part) for name, part in mentioned if _may_draw(part))
+            for name in origins.names_in(value.__code__):
+                yield from _drawing_parts(name, value.__globals__.get(name))
         elif isinstance(value, type) and self.is_from_project(value):
             yield from ((name, part) for name, part in vars(value).items() if name != "__init__")
             yield "__bases__", value.__bases__
@@ -224,6 +222,15 @@ def _is_container(value: Any) -> bool:
 def _items_of(container: Any) -> Iterable[Any]:
     items: Iterable[Any] = container.values() if isinstance(container, dict) else container
     return items
+
+
+def _drawing_parts(name: str, value: Any) -> list[tuple[str, Any]]:
+    """Return a global if it may draw, or else its items that may, as in a cache of transforms."""
+    found = [(name, value)]
+    if type(value) in (dict, list, tuple) and len(value) <= MAX_MEMBERS:
+        items = value.items() if type(value) is dict else enumerate(value)
+        found = [(name + label_of(key, place), one) for place, (key, one) in enumerate(items)]
+    return [(path, one) for path, one in found if _may_draw(one)]
 
 
 def _may_draw(value: Any) -> bool:

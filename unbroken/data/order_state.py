@@ -111,6 +111,10 @@ class OrderState:
             path: one for path, one in self._other_generators.items() if not is_saved(one)
         }
 
+    def lacks_generators(self, saved: Mapping[str, Any]) -> bool:
+        """Return True if `write` would find no place for a generator in a global or a container."""
+        return not self._other_generators.keys() >= saved["generators"].get(_NO_OWNER, {}).keys()
+
     def read(self) -> dict[str, Any]:
         """Return a copy of the state."""
         attributes = {

@@ -7,10 +7,14 @@ round, and loads at most `num_workers - 1` batches a second time.
 
 A persistent worker also sends its state when its stream ends, because a stream may empty a buffer
 or count the epoch after its last batch.
+
+An augmentation may create its generator on first use, as imgaug's operators do. So a worker
+searches again now and then, and a restarted worker loads samples until it has the same generators.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import weakref
 from collections.abc import Callable, Mapping
@@ -25,6 +29,7 @@ from torch.utils.data._utils import worker as torch_worker
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
+from unbroken.core.ports import SystemClock
 from unbroken.data.dataset_state import (
     DatasetState,
     Fetches,
@@ -44,6 +49,12 @@ from unbroken.state.packing import decode, encode
 from unbroken.state.rng import HostRngState, RngState
 
 _EPOCH_NAMES = ("epoch", "_epoch")
+
+_SEARCH_SHARE = 0.005
+"""The share of a worker's time that further searches for generators may take."""
+
+_WARM_UP_SAMPLES = (1, 8, 128)
+"""How many samples a restarted worker loads before each search for the generators that it lacks."""
 
 _TorchStreamEnd: Any = getattr(torch_worker, "_IterableDatasetStopIteration", object)
 """If torch renames it, this module must still import, so that `private_names` can report that."""
@@ -70,17 +81,28 @@ class _InWorker:
     is_persistent: bool
     tolerates_errors: bool
     assigned: Assigned | None
+    _next_search_s: float = 0.0
 
     @cached_property
     def _sources(self) -> tuple[int, RngState, OrderState]:
         info: Any = get_worker_info()
-        return (
-            info.id,
-            HostRngState(),
-            OrderState(
-                SimpleNamespace(dataset=info.dataset, collate_fn=self.user_collate), is_worker=True
-            ),
-        )
+        clock = SystemClock()
+        began_s = clock.monotonic()
+        loader = SimpleNamespace(dataset=info.dataset, collate_fn=self.user_collate)
+        objects = OrderState(loader, is_worker=True)
+        self._next_search_s = began_s + (clock.monotonic() - began_s) / _SEARCH_SHARE
+        return info.id, HostRngState(), objects
+
+    def _create_generators(self, saved: Mapping[str, Any]) -> None:
+        """Load samples until the saved generators exist. The restore undoes their other effects."""
+        dataset: Any = getattr(get_worker_info(), "dataset", None)
+        for num_samples in () if isinstance(dataset, IterableDataset) else _WARM_UP_SAMPLES:
+            if not self._sources[2].lacks_generators(saved):
+                return
+            with contextlib.suppress(Exception):  # it may have other keys, or a bad sample
+                for number in range(num_samples):
+                    dataset[number % len(dataset)]
+            del self._sources
 
     @cached_property
     def _dataset(self) -> DatasetState:
@@ -105,7 +127,8 @@ class _InWorker:
                     _IterableDatasetStopIteration=self._end_stream,
                 )
         if self.saved.get(worker):
-            state, (_, streams, objects) = decode(self.saved[worker]), self._sources
+            self._create_generators(state := decode(self.saved[worker]))
+            _, streams, objects = self._sources
             streams.write(state["streams"])
             objects.write(state)
             dataset.write(state.get("dataset", b""))
@@ -133,13 +156,13 @@ class _InWorker:
 
     def _read(self) -> tuple[int, Any, Any]:
         """Return the worker's number, its state after a fetch, and the report on its dataset."""
-        worker, streams, objects = self._sources
         info: Any = get_worker_info()
-        state = (
-            objects.read()
-            if isinstance(info.dataset, IterableDataset)
-            else objects.read_generators()
-        )
+        is_stream = isinstance(info.dataset, IterableDataset)
+        # A stream's objects remember their first attributes, so they must stay.
+        if not is_stream and SystemClock().monotonic() > self._next_search_s:
+            vars(self).pop("_sources", None)
+        worker, streams, objects = self._sources
+        state = objects.read() if is_stream else objects.read_generators()
         state["streams"] = streams.read()
         if dataset := self._dataset.read():
             state["dataset"] = dataset
@@ -148,7 +171,7 @@ class _InWorker:
             state["seed"] = info.seed
         if self.assigned is not None:
             state["assigned"] = self.assigned
-        if self.is_persistent and not isinstance(info.dataset, IterableDataset):
+        if self.is_persistent and not is_stream:
             # `WorkerCopies` misses a `set_epoch` before the loader was first seen, and in the runs
             # of 0.5.0 and earlier.
             attributes = getattr(info.dataset, "__dict__", {})

@@ -139,3 +139,26 @@ habit(
     loader = torch.utils.data.DataLoader(pipe, 8, num_workers=1, persistent_workers=True)
     """,
 )
+habit(
+    "loader",
+    "seeds_its_augmentation_on_first_use",
+    1,
+    "PARSeq",
+    tags="loader",
+    needs="epochs",
+    top="""
+    OPERATORS = {}
+
+    class Augmented(torch.utils.data.Dataset):
+        def __init__(self, rows):
+            self.rows = rows
+
+        def __len__(self):
+            return len(self.rows)
+
+        def __getitem__(self, index):
+            dice = OPERATORS.setdefault("noise", np.random.default_rng(42))
+            return self.rows[index] + dice.normal() / 10
+    """,
+    build="loader = torch.utils.data.DataLoader(Augmented(data[rank::world]), 8, num_workers=1)",
+)

@@ -158,6 +158,7 @@ habit(
     "edits_its_batch_sampler",
     2,
     "scripts that raise their batch size, or set a sampler's epoch through the loader",
+    tags="loader",
     needs="epochs",
     build="loader = torch.utils.data.DataLoader(data[rank::world], 8, shuffle=True)",
     shuffle="loader.batch_sampler.batch_size = 8 + epoch % 2",

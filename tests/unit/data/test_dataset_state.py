@@ -645,8 +645,9 @@ def test_what_each_process_changes_as_it_opens_a_client_is_not_named(kind, num_w
 @pytest.mark.parametrize("kind", [CountsBesideAClient, DrawsWithItsClient])
 def test_a_setting_beside_a_client_is_named_if_it_comes_back_otherwise(kind, step, num_workers):
     ((is_right, named),) = resumes(kind, iter, [step], num_workers=num_workers)
-    assert not is_right
-    assert f"{kind.__name__}.options" in named
+    # A restart rebuilds a worker's count from the start of the epoch.
+    assert is_right == (kind is CountsBesideAClient and num_workers > 0 and step == 2)
+    assert is_right or f"{kind.__name__}.options" in named
 
 
 def test_a_second_validation_set_may_open_a_client_too():

@@ -84,7 +84,7 @@ def earlier_children():
 def test_a_signal_to_the_whole_job_leaves_the_workers_to_their_trainer(kind: str) -> None:
     source = slow_source(kind)
     units = source.units()
-    seen = [next(units)]
+    seen = list(islice(units, 10))  # both workers have installed their handlers by then
     workers = workers_of(os.getpid())
     assert len(workers) == 2
     others = [
@@ -94,7 +94,7 @@ def test_a_signal_to_the_whole_job_leaves_the_workers_to_their_trainer(kind: str
         "os.kill(p, signal.SIGUSR1)",
     ]
     subprocess.run(others, check=True, timeout=60)
-    seen += islice(units, 199)
+    seen += islice(units, 190)
     assert len(seen) == 200
     source.close()
     wait_until(lambda: not any(worker.is_running() for worker in workers), "the workers' end", 30)

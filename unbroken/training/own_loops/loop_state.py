@@ -50,7 +50,7 @@ from unbroken.training.own_loops.upgrade import is_old, upgrade_findings
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.older_checkpoints import is_initial
 from unbroken.training.session.session import Session
-from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.attach.trainings import has_later_run, has_trained
 
 
 class _LoopRewind(Rewind):
@@ -251,10 +251,10 @@ class LoopState:
         if not was_finished or job is None or not (job.may_refuse or self._has_begun):
             return
         relaunch = self._session.context.relaunch
-        # A restart in a script's second training has to pass the first one.
-        is_expected = relaunch.is_automatic
         relaunch.require_own_result(step)
-        if job.may_refuse and not is_expected and self._session.exchange.rank == 0:
+        # A start in a script's second training has to pass the first one.
+        is_expected = self._session.exchange.rank != 0 or relaunch.is_automatic or has_later_run()
+        if job.may_refuse and not is_expected:
             logger.warning(
                 f"this run is already finished at step {step}, so nothing is left to "
                 "train. The script continues with its stored result. To train anew, use a new run "

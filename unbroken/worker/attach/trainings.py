@@ -136,6 +136,11 @@ def has_run(directory: str) -> bool:
     return True
 
 
+def has_later_run() -> bool:
+    """Return True if the attached training in progress is followed by one that has begun before."""
+    return _current is not None and has_run(_current.attachment.directory_of(_current.number + 1))
+
+
 def has_one_node() -> bool:
     """Return True if the job runs on a single node.
 

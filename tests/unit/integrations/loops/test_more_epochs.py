@@ -82,3 +82,13 @@ def test_fewer_epochs_are_refused(finished, every):
     script, _, _ = finished(NESTED, every)
     sys.argv[2] = "1"
     assert "--epochs" in script.refusal()
+
+
+def test_a_launch_that_continues_the_second_training_does_not_call_the_first_the_end(
+    tmp_path, capfd
+):
+    loop = "for step in range(6):\n    update(torch.randn(4, 8))\n"
+    script = Script(tmp_path, loop + loop)
+    expected = script.plain()
+    assert script.attached(fail_after=10, every=1) is None
+    assert script.attached() == expected and "nothing is left" not in capfd.readouterr().err

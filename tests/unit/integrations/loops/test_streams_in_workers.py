@@ -98,3 +98,32 @@ def test_a_restarted_worker_misses_the_scripts_changes_as_the_first_did(
         assert script.attached(fail_after, every=1) is None
     assert script.attached() == expected
     assert script.findings() == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_persistent", [True, False])
+def test_a_generator_that_a_worker_creates_on_first_use_goes_on(tmp_path, is_persistent):
+    script = Script(
+        tmp_path,
+        f"""
+        OPERATORS = {{}}
+        def augment(row):
+            dice = OPERATORS.setdefault("noise", np.random.default_rng(42))
+            return row + torch.tensor(dice.normal(size=8)).float()
+        class Rows(torch.utils.data.Dataset):
+            def __init__(self): self.rows, self.transform = torch.randn(20, 8), augment
+            def __len__(self): return 20
+            def __getitem__(self, index): return self.transform(self.rows[index])
+        loader = DataLoader(
+            Rows(), 4, True, num_workers=2, multiprocessing_context="fork",
+            persistent_workers={is_persistent},
+        )
+        for epoch in range(3):
+            for batch in loader:
+                update(batch)
+        """,
+    )
+    expected = script.plain()
+    for fail_after in (5, 6):
+        assert script.attached(fail_after, every=1) is None
+    assert script.attached() == expected and not script.findings()
