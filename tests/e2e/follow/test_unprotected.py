@@ -66,11 +66,11 @@ def test_I21_one_ranks_unstorable_value_shows_in_every_view(tmp_path, capsys):
         code=None,
     )
     end_agent(directory)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 5, "the last step is not stored"
 
     print_status(str(directory))
     view = Watcher(str(directory), Options(), SystemClock()).update()
-    concern = concerns_of(view, view.nodes(), view.read_s)[0]
+    concerns = concerns_of(view, view.nodes(), view.read_s)
     lines = done.stderr.splitlines()
     (alert,) = (
         alert
@@ -80,7 +80,7 @@ def test_I21_one_ranks_unstorable_value_shows_in_every_view(tmp_path, capsys):
     views = {
         "log": next(line for line in lines[:-1] if "not protected" in line),
         "status": " ".join(capsys.readouterr().out.split()),
-        "dashboard": f"{concern.text} {concern.remedy}",
+        "dashboard": " ".join(f"{one.text} {one.remedy}" for one in concerns),
         "webhook": alert["text"],
         "last line": lines[-1],
     }

@@ -31,6 +31,7 @@ import torch
 import torch.distributed as dist
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.errors import Refused
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
@@ -538,7 +539,9 @@ class LoopRun(Adapter):
         if not isinstance(error, Exception) or not dist.is_initialized():
             self.abandon()
         # Unwind as after an error, even for `SystemExit`, or the training would count as finished.
-        self.exits.__exit__(BaseException, BaseException(), None)
+        # A refusal ends the process inside the training, where the launcher expects a pool's hang.
+        cause = error if isinstance(error, Refused) else BaseException()
+        self.exits.__exit__(type(cause), cause, cause.__traceback__)
 
     # -- saving ------------------------------------------------------------------------------------
 
