@@ -68,7 +68,7 @@ class LoopAdapter(Adapter):
             },
             batches_per_step=self.accumulation * runner.world_size,
             max_steps=-(-loop.max_iters // self.accumulation),
-            origin=Origin(Path(checkpoint).name, "mmengine", loop.iter)
+            origin=Origin(Path(checkpoint).name, "mmengine", loop.iter // self.accumulation)
             if loop.iter and checkpoint
             else None,
             seed=runner.seed,

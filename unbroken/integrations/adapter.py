@@ -88,7 +88,7 @@ class Origin(NamedTuple):
     Attributes:
         source: Its name, such as "checkpoint-500".
         format: The name of its format.
-        step: Its step, as the stack counts.
+        step: The number of optimizer updates before it.
         is_loaded: Whether the stack has loaded it already. Otherwise it does so between `open` and
             `start_epoch`.
         counts_on: Whether the stack continues at that step, and the run then does too. False if it

@@ -6,6 +6,7 @@ A thread reads and answers them, so that neither training nor a restart waits fo
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 from collections import deque
 from collections.abc import Collection, Iterator
@@ -16,9 +17,15 @@ from unbroken.cluster.launcher.bulletin import STORAGE_TIMEOUT_S
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import Tier
 from unbroken.store.logs.requests import Kind, Request, poll_interval_s, read_request, write_request
-from unbroken.store.tiers.choose import tier_at
+from unbroken.store.paths import REQUESTS
+from unbroken.store.tiers.choose import is_object, tier_at
 
 _STORAGE_ERRORS = (UnbrokenError, OSError, ValueError, ImportError)
+
+FULL_READ_POLLS = 10
+"""Reading a request takes 16 calls on a shared folder. While the job trains, a poll only lists the
+requests, except for one in so many, because NFS may have cached that there are none.
+"""
 
 
 class RequestWatch:
@@ -35,6 +42,8 @@ class RequestWatch:
         # Only the thread assigns these.
         self._tiers: dict[str, Tier] = {}
         self._versions: dict[str, int] = {}
+        self._listings: dict[str, list[str]] = {}
+        self._num_polls = 0
         self._taken_ids: deque[str] = deque(maxlen=16)
 
     def listen(self, folders: Collection[str], kinds: Collection[Kind]) -> None:
@@ -56,12 +65,24 @@ class RequestWatch:
         """Answer what has been written since the last call. The thread calls this."""
         folders = self._folders
         self._versions = {name: one for name, one in self._versions.items() if name in folders}
-        for folder in folders:
+        self._num_polls += 1
+        for folder in filter(self._may_have_news, folders):
             with contextlib.suppress(*_STORAGE_ERRORS):
                 version, request = read_request(self._tier(folder))
                 if self._versions.setdefault(folder, version) != version and request is not None:
                     self._versions[folder] = version
                     self._answer(folder, version, request)
+
+    def _may_have_news(self, folder: str) -> bool:
+        if is_object(folder):
+            return True
+        before, self._listings[folder] = self._listings.get(folder), []
+        with contextlib.suppress(OSError):
+            self._listings[folder] = sorted(os.listdir(os.path.join(folder, REQUESTS)))
+        # During the set-up, a sender takes a launcher that does not answer at once for gone.
+        is_training = "save" in self._kinds and folder in self._versions
+        is_due = not is_training or self._num_polls % FULL_READ_POLLS == 0
+        return is_due or self._listings[folder] != before
 
     def _answer(self, folder: str, version: int, request: Request) -> None:
         if request.kind in self._kinds and request.id not in self._taken_ids:
