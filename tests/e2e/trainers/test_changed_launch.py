@@ -171,7 +171,9 @@ def test_a_spawned_rank_is_judged_by_what_its_parent_has_read(tmp_path, runtime,
     assert models(launch_child(tmp_path, child, "# a comment\n").finish().folder) == trained != {}
 
     refused = launch_child(tmp_path, child, "print('evaluated')\n", "width: 2", NOISE="2").finish(4)
+    # A warning comes first, because only the loop's range tells that no epoch is added.
+    (error,) = (line for line in refused.errors.splitlines() if "ERROR" in line)
     for name in ("the file train.py", "the file settings.yaml", "the variable NOISE"):
-        assert refused.errors.count(name) == 1
+        assert error.count(name) == 1
     assert refused.outcome["restarts"] == 0 and "Traceback" not in refused.errors
     assert not models(tmp_path)
