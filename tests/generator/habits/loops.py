@@ -403,7 +403,7 @@ habit(
     "mixup",
     15,
     "mixup-cifar10",
-    batch="batch = batch.lerp(batch[torch.randperm(8)], np.random.beta(1, 1))",
+    batch="batch = batch.lerp(batch[torch.randperm(len(batch))], np.random.beta(1, 1))",
 )
 habit(
     "state",

@@ -22,7 +22,7 @@ from unbroken.store.tiers.choose import is_object, tier_at
 
 _STORAGE_ERRORS = (UnbrokenError, OSError, ValueError, ImportError)
 
-FULL_READ_POLLS = 10
+FULL_READ_POLLS = 30
 """Reading a request takes 16 calls on a shared folder. While the job trains, a poll only lists the
 requests, except for one in so many, because NFS may have cached that there are none.
 """
@@ -80,7 +80,7 @@ class RequestWatch:
         with contextlib.suppress(OSError):
             self._listings[folder] = sorted(os.listdir(os.path.join(folder, REQUESTS)))
         # During the set-up, a sender takes a launcher that does not answer at once for gone.
-        is_training = "save" in self._kinds and folder in self._versions
+        is_training = folder in self._versions and not {"save", "restart"}.isdisjoint(self._kinds)
         is_due = not is_training or self._num_polls % FULL_READ_POLLS == 0
         return is_due or self._listings[folder] != before
 
