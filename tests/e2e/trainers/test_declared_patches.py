@@ -66,5 +66,5 @@ def test_I36_a_hot_standby_of_a_trainer(tmp_path, command_for):
 
 
 def test_I36_an_unprotected_loop(tmp_path, command_for):
-    job = Job(tmp_path, command_for("loop"), attach=[]).finish()
+    job = Job(tmp_path, command_for("loop"), attach=["--no-loops"]).finish()
     assert checked_phases(job) == {Phase.FIRST_SET_UP, Phase.UNPROTECTED}
