@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections import Counter
 from pathlib import Path
 from statistics import median
@@ -24,7 +25,7 @@ from unbroken.cli.output import (
 )
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.journal.spikes import SPIKES_FILE, RecentSpikes, SpikeRecord
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import SystemClock, unix_time
 from unbroken.planner.quantities import duration
 
 if TYPE_CHECKING:
@@ -77,6 +78,8 @@ def command(
                 many_runs.status(fleet, watch=watch, as_json=as_json)
                 return
             clock = SystemClock()
+            if lineage == MAIN_LINEAGE and os.path.isdir(f"{folder.rstrip('/')}-2"):
+                folder = _unfinished_training(folder)
             watcher = Watcher(folder, options, clock)
             # Only the cost needs the whole journal.
             watcher.update(with_history=per_hour is not None)
@@ -86,6 +89,18 @@ def command(
                 clock.sleep(RENEW_S)
                 watcher.update(with_history=per_hour is not None)
                 _show(watcher, clear=watch, as_json=as_json)
+
+
+def _unfinished_training(first: str) -> str:
+    """Return the folder of the command's last training, if `first` has ended and that has not."""
+    from unbroken.cli.other_trainings import last_training
+    from unbroken.reporting.status import status_at
+
+    now_s, last = unix_time(SystemClock()), last_training(first)
+    if last == first or not status_at(first, now_s).finished or status_at(last, now_s).finished:
+        return first
+    say(f"The training in {first} has finished, so this is the status of {last}.")
+    return last
 
 
 def _warn_of_copy(repository: Repository | None) -> None:

@@ -17,9 +17,11 @@ from unbroken.core.redaction import hide_secrets
 from unbroken.core.restarts.failures import Failure
 from unbroken.diagnosis.last_output import last_lines
 from unbroken.reporting.launch_log import End, LaunchEntry, own_machine, store_launch
+from unbroken.reporting.timeline import to_unix
 from unbroken.store import paths
-from unbroken.store.heads import holds_run
+from unbroken.store.heads import holds_run, locate
 from unbroken.store.logs.board import RENEW_S
+from unbroken.store.logs.lease import read_lease
 
 CLOSE_S = 3.0
 MAX_CHARS = 2000
@@ -84,13 +86,18 @@ class LaunchLogger:
         is_recorded, is_due = True, True
         while is_recorded and is_due and not self._closing.is_set():
             with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):
-                is_open = self._has_opened() and holds_run(self._directory)
+                is_open = holds_run(self._directory) and (self._has_opened() or self._is_written())
                 is_recorded, is_due = self._store(), not is_open
             self._closing.wait(RENEW_S)
         self._closing.wait()
         if is_recorded and self._entry.end:
             with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):
                 self._store()
+
+    def _is_written(self) -> bool:
+        """Return True if other nodes have opened the run since this launch, as a spare's do."""
+        lease = read_lease(*locate(self._directory))
+        return bool(lease and lease.renewed and to_unix(lease.renewed) > self._entry.launched_s)
 
     def _store(self) -> bool:
         return store_launch(self._directory, replace(self._entry, seen_s=unix_time(self._clock)))

@@ -91,7 +91,7 @@ def test_a_host_can_save_into_a_folder_that_a_restart_on_another_has_replaced(tm
 def test_short_steps_cause_few_calls_on_the_shared_folder(tmp_path):
     (counted,) = count_calls(tmp_path, [0.02])
     first, *others = counted["calls_per_s"]
-    assert 1 < first <= 15 and max(others) <= 2, counted
+    assert 1 < first <= 17 and max(others) <= 2, counted
 
 
 FAULTS = ["worker"] * 8 + ["power"] * 4 + ["container", "eviction", "agent", "server"] * 2

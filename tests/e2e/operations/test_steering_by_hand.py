@@ -144,3 +144,5 @@ def test_a_job_is_saved_and_stopped_in_its_second_training(tmp_path, start):
     saved, stopped = ask("save", job.run), ask("stop", job.run)
     job.finish(143)
     assert 3 < saved["step"] <= stopped["step"] == unbroken.open(second).steps()[-1].step
+    status = ask("status", job.run)
+    assert (status["phase"], status["step"]) == ("stopped", stopped["step"])

@@ -125,6 +125,7 @@ Saving and restoring:
 Other kinds of loops:
 
     indirect_loops           loops that train through a callback or a hook of the backward pass
+    late_opening             loops whose first epoch builds the optimizer
     generator_loops          loops inside a generator
     megatron_core            loops on Megatron-Core
 

@@ -15,7 +15,7 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from types import FrameType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.integrations.loops.frames import is_under_construction
+from unbroken.integrations.loops.late_opening import WaitingLoop
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site, has_training_site
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
@@ -44,6 +45,9 @@ _run: LoopRun | None = None
 
 _owner_pid = 0
 """The process that has opened `_run`. A forked child inherits the variable, but must not use it."""
+
+_waiting: list[WaitingLoop] = []
+"""The training loops that are running without a run, from the outermost."""
 
 _searching = OptionalPart("the search for a loop that trains through a callback")
 
@@ -84,6 +88,8 @@ def over(line: int, iterable: Any) -> Any:
 
     In a training loop, it yields the same items, and tells the run of each iteration.
     """
+    if _run is None and _waiting and _waiting[-1].is_at(sys._getframe(1), line):
+        return _waiting[-1].over(iterable)
     if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
         return iterable
     return _run.over(iterable)
@@ -193,14 +199,24 @@ class _LoopContext:
         self._bindings = bindings
         self._site = site
         self._frame = frame
-        self._is_root = self._is_level = False
+        self._is_root = self._is_level = self._is_waiting = False
 
     def __enter__(self) -> None:
-        global _run, _owner_pid
         if _run is not None:
             _run.enter_level(self._site, self._frame)
             self._is_level = True
             return
+        self._open()
+        if not self._is_root and self._site.has_inner and not self._site.is_in_generator:
+            _waiting.append(WaitingLoop(self._site, self._frame, self._open_late))
+            self._is_waiting = True
+
+    def _open_late(self, rest: Any) -> Iterator[Any] | None:
+        self._open(is_late=True)
+        return _run.over(rest) if _run is not None and self._is_root else None
+
+    def _open(self, *, is_late: bool = False) -> None:
+        global _run, _owner_pid
         with uncatchable():
             # Once unbroken has had to give up an outer loop's run, the loops inside that one must
             # not open runs either. Each would take the folder of a later training.
@@ -208,7 +224,8 @@ class _LoopContext:
                 return
             from unbroken.integrations.loops.opening import open_run
 
-            _run, _owner_pid = open_run(self._site, self._frame, self._bindings), os.getpid()
+            _run = open_run(self._site, self._frame, self._bindings, is_late=is_late)
+            _owner_pid = os.getpid()
         self._is_root = _run is not None
 
     def __exit__(
@@ -221,6 +238,8 @@ class _LoopContext:
         # Do not keep the frame, which holds all of the script's variables.
         run, frame = _run, self._frame
         del self._frame
+        if self._is_waiting:
+            _waiting.pop()
         if run is None or os.getpid() != _owner_pid:
             return
         if run.is_reading_generator:
@@ -229,6 +248,8 @@ class _LoopContext:
             error = None
         if self._is_root:
             _run = None
+            for outer in _waiting:
+                outer.note_training(run.optimizers)
             with uncatchable():
                 run.end(error)
         elif self._is_level:

@@ -30,7 +30,7 @@ from unbroken.integrations.loops.setup_iterators import keep_tracking
 from unbroken.integrations.loops.side_loops import SIDE_LOOPS
 from unbroken.integrations.loops.sites import Bindings, Site, steps_in_backward
 from unbroken.integrations.loops.trained_objects import TrainedObjects
-from unbroken.integrations.loops.upgrade import megatron_classes_for
+from unbroken.integrations.loops.upgrade import has_run_of_one_epoch, megatron_classes_for
 from unbroken.state.discovery.selected import Variables
 from unbroken.training.config import Options, configure
 from unbroken.training.session.session import has_open_session
@@ -44,13 +44,16 @@ from unbroken.worker.stepped_down import is_plain
 find_resume_arguments.append(resume_arguments)
 
 
-def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> LoopRun | None:
+def open_run(
+    site: Site, frame: FrameType, bindings: Bindings | None = None, *, is_late: bool = False
+) -> LoopRun | None:
     """Return the started run for an outermost training loop, or None if the loop gets no run.
 
     Args:
         site: The loop.
         frame: The frame that is entering the loop.
         bindings: For a loop that trains through callbacks, the functions that its variables hold.
+        is_late: The loop is between two iterations. See `late_opening`.
     """
     if has_open_session() or project.opens_its_own_run():  # with `follow` or `Run`
         return None
@@ -61,6 +64,8 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
     coming = nearest_training()
     assert coming is not None, "the hooks check the attachment"
     directory = coming.directory
+    if is_late and has_run_of_one_epoch(directory):
+        return None
     # After repeated errors of unbroken, the launcher may have turned this training's snapshots off.
     if is_plain(directory) and not fits_libraries(directory):
         return None
@@ -88,7 +93,7 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         if trained.megatron is not None and not trained.megatron.prepare(directory, exits):
             train_without_run(directory, "it uses a feature of Megatron-Core that cannot be saved")
             return None
-        run = LoopRun(root, graph, trained, directory, bindings)
+        run = LoopRun(root, graph, trained, directory, bindings, is_late=is_late)
         if not run.start():
             return None
         # The run has started, so the clean-up above now waits for its end.

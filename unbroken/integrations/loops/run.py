@@ -86,8 +86,10 @@ class LoopRun(Adapter):
         trained: The models, optimizers and schedulers among those objects.
         directory: The run folder.
         bindings: For a loop that trains through callbacks, the functions that its variables hold.
+        is_late: The loop has had its first iterations. See `late_opening`.
 
     Attributes:
+        optimizers: Those of `trained`.
         indirect_sites: The inner loops that train only through `bindings`.
         is_reading_generator: Whether any level so far has read a generator that trains.
         exits: The clean-up that runs when the training ends.
@@ -100,8 +102,12 @@ class LoopRun(Adapter):
         trained: TrainedObjects,
         directory: str,
         bindings: Bindings | None = None,
+        *,
+        is_late: bool = False,
     ) -> None:
         super().__init__(None, directory)
+        self._is_late = is_late
+        self.optimizers = list(trained.optimizers.values())
         self._bindings = bindings
         self.indirect_sites = {
             site
@@ -149,6 +155,8 @@ class LoopRun(Adapter):
             settings["endless_loaders"] = "replayed"
         if self._bindings:
             settings["found"] = "indirectly"
+        if self._is_late:
+            settings["opened"] = "late"
         if megatron_core.is_left_out_of_project():
             settings["engine"] = "megatron"
         self._variables.setup_check.measure_loaders(self._graph.loaders)
