@@ -51,6 +51,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 for step in range(99):
     if step == 9 and "replaces" in sys.argv:
         optimizer = torch.optim.Adam(model.parameters())
+        optimizer.register_step_pre_hook(lambda *_: None)  # so no snapshot can hold it
     model(torch.randn(8, 4) + dist.get_rank()).square().mean().backward()
     time.sleep(0.25)  # long enough for each step to be a meeting
     if step == 11 and dist.get_rank() == 1 and os.path.exists("kill"):
