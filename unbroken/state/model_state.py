@@ -64,6 +64,11 @@ def _options() -> dict[type, tuple[str, ...]]:
     }
 
 
+def option_names(module: nn.Module) -> set[str]:
+    """Return those attributes of a trained layer that `ModelState.changed_options` saves."""
+    return {name for kind, some in _options().items() if isinstance(module, kind) for name in some}
+
+
 class Slot(NamedTuple):
     """Where a parameter or buffer is registered in a module. It is unrelated to a snapshot's slot.
 
@@ -143,9 +148,7 @@ class ModelState:
         self._options = [
             (name, module, option, vars(module).get(option))
             for name, module in self.modules().items()
-            for kind, options in _options().items()
-            if isinstance(module, kind)
-            for option in options
+            for option in sorted(option_names(module))
         ]
         self._has_nan: set[int] = set()
         for name, buffer in self.unique("buffers").items():

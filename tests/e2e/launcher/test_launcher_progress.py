@@ -40,7 +40,12 @@ def fail(step):
         (recovery,) = events(tmp_path / "run", "recovery")
         codes, cause = recovery.facts.pop("exit_codes"), recovery.facts.pop("cause")
         assert (cause["rank"], cause["step"], cause["error"]) == (2, 8, "SIGKILL")
-        assert recovery.facts == {"attempt": 1, "rank": 2, "signals": {"2": "SIGKILL"}}
+        assert recovery.facts == {
+            "attempt": 1,
+            "rank": 2,
+            "signals": {"2": "SIGKILL"},
+            "output": "",
+        }
         assert codes["2"] == -9 and set(codes.values()) <= {-9, 1}, (
             "others may have said why they end, too, before they were killed"
         )

@@ -251,9 +251,9 @@ class LoopState:
         if not was_finished or job is None or not (job.may_refuse or self._has_begun):
             return
         relaunch = self._session.context.relaunch
-        relaunch.require_own_result(step)
         # A start in a script's second training has to pass the first one.
         is_expected = self._session.exchange.rank != 0 or relaunch.is_automatic or has_later_run()
+        relaunch.require_own_result(step)
         if job.may_refuse and not is_expected:
             logger.warning(
                 f"this run is already finished at step {step}, so nothing is left to "

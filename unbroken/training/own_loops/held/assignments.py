@@ -175,7 +175,9 @@ class AssignmentTracker:
         ]
         for key in changed:
             name = graph.child_path(path, holder, key, 0)
-            value = now.get(key, ABSENT)
+            # A restored attribute may be one that this graph does not watch, such as a BatchNorm's
+            # `momentum` that was None at the restart. It has not been deleted.
+            value = now[key] if key in now else (entries.read(holder) or {}).get(key, ABSENT)
             if before.get(key) is None:
                 self.initially_empty.add(name)
             if (

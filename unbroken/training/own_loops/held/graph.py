@@ -47,6 +47,7 @@ from unbroken.state.discovery.encoder import is_dense
 from unbroken.state.discovery.graph import MAX_ITEMS, Holder, ObjectGraph
 from unbroken.state.discovery.kinds import DICTS, SEQUENCES, Kind, kind_of, tensor_of
 from unbroken.state.discovery.library_data import is_settings_class
+from unbroken.state.model_state import option_names
 from unbroken.state.optimizer_state import members
 from unbroken.state.packing import SCALARS
 from unbroken.state.parts import Parts
@@ -589,7 +590,8 @@ class HeldGraph(ObjectGraph):
         """Search a module's attributes, other than its parameters, buffers and submodules."""
         cls: Any = type(module)
         self.owners[path].has_caches = bool(module._non_persistent_buffers_set)
-        if kept := _names_of_kept_tensors(module) | _options_of(module):
+        of_model = option_names(module) if self.is_trained(path) else set()
+        if kept := _names_of_kept_tensors(module) | (_options_of(module) - of_model):
             self._watched_library_names[id(module)] = kept
         self._watch_settings(path, module)
         if origins.is_library_class(cls, self._libraries) and not origins.is_algorithm_class(cls):
