@@ -22,7 +22,9 @@ ones = torch.ones(4, device="cuda")
 PROGRAMS = {
     "work is late, and only an event orders two streams": """
         pinned, side = torch.zeros(4, pin_memory=True), torch.cuda.Stream()
-        torch.cuda._sleep(10**9)
+        with torch.cuda.stream(side):  # a first use is slow, and must not outlast the sleep
+            ones.mul_(1).sum().item()
+        torch.cuda._sleep(5 * 10**9)
         ones.mul_(2)
         with torch.cuda.stream(side):
             assert ones.sum().item() == 4
