@@ -94,7 +94,11 @@ class _InWorker:
         return info.id, HostRngState(), objects
 
     def _create_generators(self, saved: Mapping[str, Any]) -> None:
-        """Load samples until the saved generators exist. The restore undoes their other effects."""
+        """Load samples until the saved generators exist.
+
+        The restore then sets the generators and the dataset's saved attributes. Other effects of
+        those fetches, such as a written file, stay.
+        """
         dataset: Any = getattr(get_worker_info(), "dataset", None)
         for num_samples in () if isinstance(dataset, IterableDataset) else _WARM_UP_SAMPLES:
             if not self._sources[2].lacks_generators(saved):

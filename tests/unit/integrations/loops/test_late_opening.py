@@ -86,7 +86,7 @@ def train_epoch(optimizer):
         model(torch.randn(8, 4)).square().sum().backward()
         optimizer.step()
         if ctypes.CDLL(None).access(b"../hurry", 0):
-            time.sleep(0.2)
+            time.sleep(0.2)  # so that the job still trains when the kill comes
 for epoch in range(30):
     train_epoch(optimizers.setdefault("only", torch.optim.AdamW(model.parameters(), 0.01)))
 if dist.get_rank() == 0:
