@@ -6,8 +6,8 @@ that it has written since. If the file's size is not the sum of all ranks' talli
 another writer, and is not cut. Instead, a repeated write is left out if the rank's first attempt
 has written the same rows.
 
-The tallies are stored on the node after each write. A thread *shares* them, which means that it
-copies them to the run folder, for a restart on another node.
+The tallies are stored on the node before each write, so a kill leaves no row uncounted. A thread
+*shares* them, which means that it copies them to the run folder, for a restart on another node.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class Tally(Struct, array_like=True):
         floor: Bytes below this offset are never cut.
         end: Where the last write ended.
         spans: The start and the end of the newest ranges that the rank has written.
+        num_last: The length of the last write, which a kill may have prevented.
     """
 
     base: int
@@ -54,6 +55,20 @@ class Tally(Struct, array_like=True):
     num_bytes: int = 0
     end: int = 0
     spans: list[tuple[int, int]] = []
+    num_last: int = 0
+
+    def add(self, start: int, num_bytes: int) -> None:
+        """Count a write at this offset."""
+        self.num_bytes += num_bytes
+        self.num_last = num_bytes
+        self.add_span(start, start + num_bytes)
+
+    def take_back(self, num_bytes: int) -> None:
+        """Undo the last `add`, which was for so many bytes."""
+        self.num_bytes -= num_bytes
+        self.num_last = 0
+        self.end -= num_bytes
+        self.spans = self.spans_within(0, self.end)
 
     def add_span(self, start: int, end: int) -> None:
         """Note that the rank has written this range."""
@@ -204,28 +219,40 @@ class Tallies:
         """Replaces the `write` of a log's raw file, and counts its bytes."""
         if path in self.expected and (same := self._num_there_already(path, fd, bytes(data))):
             return same  # the buffer calls again with the rest
+        tally = self._logs.get(path) if os.getpid() == self._pid else None
+        num_bytes = 0
+        if tally is not None:
+            tally.add(_size_of(fd, tally.end), len(data))
+            self._store()
         try:
             num_bytes = os.write(fd, data)
         except OSError as error:  # the job's own, which must not be diagnosed as ours
             error.__traceback__ = None
             raise
-        tally = self._logs.get(path)
-        if tally is not None and os.getpid() == self._pid:
-            tally.num_bytes += num_bytes
-            with contextlib.suppress(OSError):
-                end = os.lseek(fd, 0, os.SEEK_CUR)
-                tally.add_span(end - num_bytes, end)
-            self._store()
-            if path not in self._announced and len(self._announced) < MAX_URGENT:
-                self._announced.add(path)
-                self._is_urgent.set()
+        finally:
+            if tally is not None:
+                self._correct(tally, fd, len(data), num_bytes)
+        if tally and path not in self._announced and len(self._announced) < MAX_URGENT:
+            self._announced.add(path)
+            self._is_urgent.set()
         return num_bytes
 
-    def _catch_up(self, path: str) -> None:
-        """Note the uncounted end of a log whose only writer the earlier start was until then.
+    def _correct(self, tally: Tally, fd: int, num_counted: int, num_bytes: int) -> None:
+        """Count a write anew if it was short, or has not begun at the file's old end."""
+        end = tally.end - num_counted + num_bytes
+        with contextlib.suppress(OSError):
+            end = os.lseek(fd, 0, os.SEEK_CUR)
+        if (end, num_bytes) != (tally.end, num_counted):
+            tally.take_back(num_counted)
+            tally.add(end - num_bytes, num_bytes)
+            self._store()
 
-        A kill may come between a write and its count, and a lost node's counts lag by seconds. But
-        that end may be another job's too. So it is never cut, only compared with the repeated rows.
+    def _catch_up(self, path: str) -> None:
+        """Fit the earlier start's tally to the log as that start has left it.
+
+        A kill may come between a count and its write. A lost node's counts lag by seconds, so the
+        log may have an uncounted end. But that end may be another job's too. So it is never cut,
+        only compared with the repeated rows.
         """
         if (idle := self._idle.pop(path, None)) is not None:
             self._logs[path] = Tally(idle.base, idle.floor, idle.num_bytes, idle.end)
@@ -235,6 +262,8 @@ class Tallies:
         with contextlib.suppress(OSError):  # the launcher may yet put it back
             status = os.stat(path)
             self._lagging.discard(path)
+            if status.st_size == tally.end - tally.num_last:
+                tally.take_back(tally.num_last)
             was_alone = tally.base + tally.num_bytes == tally.end
             if was_alone and status.st_size >= tally.end and _is_in_folder(path):
                 tally.add_span(tally.end, status.st_size)
@@ -274,6 +303,12 @@ class Tallies:
             if stored is not None and (rank not in newest or stored.time_s > newest[rank].time_s):
                 newest[rank] = stored
         return newest
+
+
+def _size_of(fd: int, default: int) -> int:
+    with contextlib.suppress(OSError):  # the write reports what is wrong
+        return os.fstat(fd).st_size
+    return default
 
 
 def _is_in_folder(path: str) -> bool:

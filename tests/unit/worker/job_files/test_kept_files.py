@@ -583,7 +583,33 @@ def test_a_file_that_a_lost_nodes_set_up_has_torn_is_put_back(job, monkeypatch, 
         assert Path("tokens").read_text() == left
 
 
-def test_a_kill_between_a_row_and_its_count_leaves_it_once(job):
+@pytest.mark.parametrize("is_written", [True, False])
+def test_a_kill_within_the_write_of_a_row_leaves_it_once(job, monkeypatch, is_written):
+    stored, write = {}, os.write
+
+    def write_and_die(fd, data):
+        (path,) = job.record.process.private.glob("*.tallies")
+        stored[path] = path.read_bytes()
+        return write(fd, data) if is_written else len(data)
+
+    with job.start():
+        job.train()
+        for step in job.steps(2):
+            append("rows", f"first attempt of {step}" if step == 2 else step)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "write", write_and_die)
+            append("rows", 3)
+    for path, content in stored.items():
+        path.write_bytes(content)
+        (job.run / ".launch/train" / path.name).write_bytes(content)
+    with job.start():
+        job.train(1)
+        for step in job.steps(4):
+            append("rows", step)
+    assert files() == {"rows": b"1\n2\n3\n4\n"}
+
+
+def test_an_uncounted_row_in_an_output_folder_is_not_written_twice(job):
     with job.start():
         os.mkdir("out")
         job.train()
