@@ -2,8 +2,10 @@
 
 import collections
 import dataclasses
+import io
 import operator
 import random
+import threading
 import zlib
 from collections.abc import Callable
 from typing import NamedTuple
@@ -112,6 +114,26 @@ KINDS = {
         lambda: np.random.default_rng(0),
         in_place(lambda dice, step: dice.random()),
         lambda dice: str(dice.bit_generator.state),
+    ),
+    "seeds": Kind(
+        lambda: np.random.SeedSequence(0),
+        in_place(lambda seeds, step: seeds.spawn(2)),
+        lambda seeds: seeds.n_children_spawned,
+    ),
+    "generator with children": Kind(
+        lambda: np.random.default_rng(0),
+        in_place(lambda dice, step: dice.spawn(2)),
+        lambda dice: dice.bit_generator.seed_seq.n_children_spawned,
+    ),
+    "thread's variables": Kind(
+        threading.local,
+        in_place(lambda own, step: setattr(own, f"step{step}", step)),
+        lambda own: dict(vars(own)),
+    ),
+    "text in memory": Kind(
+        io.StringIO,
+        in_place(lambda text, step: text.write(str(step))),
+        lambda text: (text.getvalue(), text.tell()),
     ),
     "library object": Kind(
         lambda: torch.distributions.Normal(zero(), 1.0),

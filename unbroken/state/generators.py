@@ -1,5 +1,5 @@
-"""Convert a script's random generators to plain dicts and back: torch.Generator, NumPy's Generator
-and RandomState, and random.Random. `rng` handles the global generators.
+"""Convert a script's random generators to plain dicts and back: torch.Generator, NumPy's Generator,
+RandomState and SeedSequence, and random.Random. `rng` handles the global generators.
 """
 
 from __future__ import annotations
@@ -52,14 +52,36 @@ def _bit_generator(state: dict[str, Any]) -> Any:
     return getattr(np.random, name)(0)
 
 
+def _take_seeds(seeds: Any) -> dict[str, Any]:
+    return dict(seeds.state)
+
+
+def _put_seeds(seeds: Any, state: dict[str, Any]) -> None:
+    np.random.SeedSequence.__init__(seeds, **state)  # its attributes are read-only
+
+
+def _seeds_of(generator: np.random.Generator) -> Any:
+    """Return the `SeedSequence` from which `generator.spawn` derives its children, or None."""
+    seeds = generator.bit_generator._seed_seq  # type: ignore[attr-defined]
+    return seeds if type(seeds) is np.random.SeedSequence else None
+
+
+def _take_numpy(generator: np.random.Generator) -> dict[str, Any]:
+    state, seeds = dict(generator.bit_generator.state), _seeds_of(generator)
+    return state | {"seeds": _take_seeds(seeds)} if seeds and seeds.n_children_spawned else state
+
+
 def _make_numpy(state: dict[str, Any]) -> np.random.Generator:
     generator = np.random.Generator(_bit_generator(state))
-    generator.bit_generator.state = state
+    _put_numpy(generator, state)
     return generator
 
 
 def _put_numpy(generator: np.random.Generator, state: dict[str, Any]) -> None:
     generator.bit_generator.state = state
+    seeds = _seeds_of(generator)
+    if seeds and (seeds.n_children_spawned or "seeds" in state):
+        _put_seeds(seeds, state.get("seeds") or _take_seeds(seeds) | {"n_children_spawned": 0})
 
 
 def _make_legacy(state: dict[str, Any]) -> np.random.RandomState:
@@ -80,7 +102,7 @@ KINDS: dict[type, Kind] = {
     ),
     np.random.Generator: Kind(
         "np.random.Generator",
-        lambda generator: dict(generator.bit_generator.state),
+        _take_numpy,
         _make_numpy,
         _put_numpy,
         lambda generator, state: (
@@ -95,6 +117,13 @@ KINDS: dict[type, Kind] = {
         lambda generator, state: (
             generator.get_state(legacy=False)["bit_generator"] == state.get("bit_generator")
         ),
+    ),
+    np.random.SeedSequence: Kind(
+        "np.random.SeedSequence",
+        _take_seeds,
+        lambda state: np.random.SeedSequence(**state),
+        _put_seeds,
+        lambda seeds, state: True,
     ),
     torch.Generator: Kind(
         "torch.Generator",

@@ -154,3 +154,20 @@ habit(
     callbacks.append(Renewal())
     """,
 )
+habit(
+    "state",
+    "flag_guards_a_change",
+    30,
+    needs="lightning",
+    callbacks="""
+    class Shrink(lightning.Callback):
+        has_shrunk = False
+
+        def on_train_batch_end(self, trainer, module, *_):
+            if trainer.global_step >= 2 and not self.has_shrunk:
+                self.has_shrunk = True
+                next(module.parameters()).data.mul_(0.5)
+
+    callbacks.append(Shrink())
+    """,
+)

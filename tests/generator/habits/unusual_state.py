@@ -174,3 +174,26 @@ habit(
     """,
     model="model.append(Lazy())",
 )
+habit(
+    "state",
+    "layer_carries_its_output",
+    5,
+    "awd-lstm-lm",
+    excludes="scripted_layer checkpoint_holds_objects",
+    top="""
+    class Carry(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.hidden, self.num_calls = None, 0
+            self.register_buffer("scale", torch.tensor(0.1), persistent=False)
+
+        def forward(self, rows):
+            if self.training:
+                self.num_calls += 1
+                before = 0 if self.hidden is None else self.hidden.detach()
+                self.hidden = rows.mean(0) + 0.5 * before
+                return rows + self.scale * self.hidden / self.num_calls
+            return rows
+    """,
+    model="model.append(Carry())",
+)

@@ -119,7 +119,8 @@ def _content(encoder: Encoder, path: str, watch: DeepWatch, number: int) -> Any:
 
 
 def _is_whole_value(member: Any) -> bool:
-    return kind_of(member) in (Kind.TENSOR, Kind.ARRAY) or library_data.is_table_class(type(member))
+    is_leaf = kind_of(member) in (Kind.TENSOR, Kind.ARRAY, Kind.FILE)
+    return is_leaf or library_data.is_table_class(type(member))
 
 
 def _put(decoder: Decoder, member: Any, content: Any) -> None:

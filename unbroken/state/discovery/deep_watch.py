@@ -168,7 +168,7 @@ def _stamp(value: Any) -> tuple[Any]:
             is_flat = value.flags.c_contiguous and value.dtype.kind in "biufc"
             is_flat &= type(value) is np.ndarray
             return (xxh3_64_digest(value.data) if is_flat else library_data.stamp_of(value),)
-        case Kind.OBJECT:
+        case Kind.OBJECT | Kind.FILE:
             return (library_data.stamp_of(value),)
     # Memory that torch has not allocated may be a mapped file, which hashing would read.
     is_hashed = (

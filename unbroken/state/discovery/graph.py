@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
@@ -210,6 +211,8 @@ class ObjectGraph:
             # Such as `count().__next__`.
             if kind_of(value.__self__) in (Kind.ITERATOR, Kind.GENERATOR):
                 yield "__self__", value.__self__
+        elif issubclass(cls, threading.local):
+            yield "__dict__", vars(value)  # that of the training thread
         elif not issubclass(cls, type) and self.is_from_project(cls):
             yield "__class__", cls
 
@@ -387,7 +390,7 @@ def label_of(key: Any, position: int) -> str:
 
 def _is_library_container(cls: Any) -> bool:
     is_object = kind_of_class(cls) is Kind.OBJECT
-    return is_object and (library_data.is_stamped_class(cls) or origins.is_container_class(cls))
+    return library_data.is_stamped_class(cls) or (is_object and origins.is_container_class(cls))
 
 
 def _view_of(tensor: torch.Tensor) -> Any:
@@ -414,6 +417,7 @@ def _is_unsavable(kind: Kind, value: Any) -> bool:
             and value.readable()
             and value.writable()
             and value not in (sys.stdout, sys.stderr)
+            and type(value) not in library_data.STREAMS
         )
     if kind is Kind.ARRAY and isinstance(value, np.memmap):
         return value.mode != "r" and bool(value.flags.writeable)

@@ -3,10 +3,10 @@
     scores = pandas.DataFrame(0.0, index=names, columns=["total"])
     scores.loc[name, "total"] += loss
 
-This covers pandas' tables, OmegaConf's settings, those of transformers, sparse tensors,
-and the arrays that no tensor can share, such as those of text. The audit compares their *stamps*. A
-snapshot holds the *parts* of a changed or new one, which are ordinary values for the encoder. The
-names in the parts are stored.
+This covers pandas' tables, OmegaConf's settings, those of transformers, sparse tensors, files in
+memory, and the arrays that no tensor can share, such as those of text. The audit compares their
+*stamps*. A snapshot holds the *parts* of a changed or new one, which are ordinary values for the
+encoder. The names in the parts are stored.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from xxhash import xxh3_64_digest
 
 from unbroken.state import packing
 
+STREAMS = (io.BytesIO, io.StringIO)
 _TABLES = ("DataFrame", "Series")
 _SETTINGS = ("DictConfig", "ListConfig")
 _MODEL_SETTINGS = ("PreTrainedConfig", "PretrainedConfig", "GenerationConfig", "TrainingArguments")
@@ -50,7 +51,7 @@ def _is_model_settings(cls: Any) -> bool:
 
 
 def is_stamped_class(cls: Any) -> bool:
-    return is_table_class(cls) or is_settings_class(cls)
+    return is_table_class(cls) or is_settings_class(cls) or cls in STREAMS
 
 
 def _is_from(cls: Any, package: str) -> bool:
@@ -76,6 +77,8 @@ def stamp_of(value: Any) -> Any:
     """Return what compares unequal, in this process, once the value has been written."""
     if is_settings_class(type(value)):
         return settings_of(value)
+    if type(value) in STREAMS:
+        return value.closed or (hash(value.getvalue()), value.tell())
     if is_table_class(type(value)):
         columns = [value] if value.ndim == 1 else [column for _, column in value.items()]
         buffers = [getattr(one.array, name, None) for one in columns for name in _BUFFERS]
@@ -107,7 +110,9 @@ def parts_of(value: Any) -> list[Any] | None:
         return ["frame", columns, _labels(value.index), _labels(value.columns)]
     if _is_from(cls, "pandas") and isinstance(value, sys.modules["pandas"].Index):
         return _labels(value)
-    if cls in (io.BytesIO, io.StringIO) and not value.closed:
+    if cls in STREAMS and value.closed:
+        return ["closed stream", STREAMS.index(cls)]
+    if cls in STREAMS:
         return ["stream", value.getvalue(), value.tell()]
     if cls is torch.Tensor and value.is_sparse and not value.requires_grad:
         return ["coo", value._indices(), value._values(), value.shape, value.is_coalesced()]
@@ -137,6 +142,9 @@ def build(parts: list[Any]) -> Any:
             stream = io.BytesIO(content) if type(content) is bytes else io.StringIO(content)
             stream.seek(position)
             return stream
+        case ["closed stream", index]:
+            with STREAMS[index]() as stream:
+                return stream
         case ["coo", indices, values, shape, is_coalesced]:
             options = {"is_coalesced": is_coalesced, "check_invariants": False}
             return torch.sparse_coo_tensor(indices, values, shape, **options)
@@ -198,12 +206,21 @@ def _live_cell(cell: Any) -> Any:
 
 
 def fill(live: Any, value: Any) -> Any:
-    """Give a table or an array the content of `value`, because others may refer to it.
+    """Give a table, a stream or an array the content of `value`, because others may refer to it.
 
     Returns `live`, or `value` if that does not fit.
     """
     if is_table_class(type(live)):
         type(live).__init__(live, value)
+        return live
+    if type(live) in STREAMS and value.closed:
+        live.close()
+        return live
+    if type(live) in STREAMS and not live.closed:
+        live.seek(0)
+        live.truncate()
+        live.write(value.getvalue())
+        live.seek(value.tell())
         return live
     if torch.is_tensor(live):
         return live.copy_(value) if live.shape == value.shape else value

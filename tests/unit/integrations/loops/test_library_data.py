@@ -49,6 +49,8 @@ KINDS = {
     "day": ("np.datetime64('2027-01-01')", "v = v + np.timedelta64(1, 'D')", "str(v)"),
     "moment": ("pd.Timestamp('2027-01-01')", "v = v + pd.Timedelta(1, 'D')", "str(v)"),
     "saved to memory": ("None", "v = io.BytesIO(bytes([step])) if step < 2 else v", "v.read()"),
+    "written to memory": ("io.BytesIO(b'old')", "v.write(bytes([step]))", "v.getvalue(), v.tell()"),
+    "closed text": ("io.StringIO()", "step == 1 and v.close()", "v.closed"),
     "sparse tensor": ("torch.eye(3).to_sparse()", "v = v * 1.5", "v.to_dense()"),
     "sparse in place": ("torch.eye(3).to_sparse()", "v.mul_(1.5)", "v.to_dense()"),
     "option of a loss": ("nn.HuberLoss()", "v.delta += .01", "v.delta"),

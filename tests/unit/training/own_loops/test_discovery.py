@@ -180,7 +180,7 @@ def test_a_timer_does_not_come_back_stale(clock):
 
 @pytest.mark.parametrize("clock", [time.time, time.time_ns, time.monotonic, datetime.now])
 @pytest.mark.parametrize("is_read_again", [True, False])
-def test_a_timer_and_its_flag_stay_with_the_process_at_each_restart(clock, is_read_again):
+def test_a_timer_stays_with_the_process_at_each_restart(clock, is_read_again):
     build = callback_with(last=clock, has_begun=bool)
     process = Process(build)
     process.holder.last = clock()
@@ -188,7 +188,7 @@ def test_a_timer_and_its_flag_stay_with_the_process_at_each_restart(clock, is_re
         process.holder.has_begun = True
         snapshot, restarted = process.snapshot(), clock()
         process = Process(build, snapshot)
-        assert process.holder.last >= restarted and not process.holder.has_begun
+        assert process.holder.last >= restarted and process.holder.has_begun
         if is_read_again:
             process.holder.last = clock()
 
@@ -423,22 +423,15 @@ def test_offsets_that_a_librarys_layer_keeps_are_restored(cls, in_setup):
         assert process.held.left is None
 
 
-def test_a_cache_in_a_librarys_layer_is_named_and_its_offsets_are_left_with_it():
+def test_a_large_output_of_a_layer_is_named_and_the_count_that_may_describe_it_is_left_with_it():
     def build(model, callback):
-        return inside(model, Positions())
-
-    def build_own(model, callback):
         return inside(model, OwnPositions())
 
     process = Process(build)
-    process.holder(torch.ones(2))
+    process.holder(torch.ones(WIDE))
+    process.holder.length = WIDE
     process.snapshot()
-    assert process.record.left == ["model.inner.offsets"]
-
-    process = Process(build_own)
-    process.holder(torch.tensor([1]))
-    process.holder.table = torch.ones(2)
-    assert Process(build_own, process.snapshot()).holder.offsets is None
+    assert process.record.left == ["model.inner.offsets", "model.inner.length"]
 
 
 @pytest.mark.parametrize("is_resharded", [False, True])
@@ -454,3 +447,102 @@ def test_a_shard_that_fits_no_other_number_of_ranks_is_a_known_loss(monkeypatch,
     assert [(one.reason, one.needs) for one in second.held.mismatch] == (
         [("Callback.average could not be restored", Permission.LOST)] if is_resharded else []
     )
+
+
+FLAG = False
+
+
+class Flagged:
+    has_decayed = False
+
+    def decay(self):
+        global FLAG
+        self.has_decayed = FLAG = True
+
+
+def test_I39_the_flags_of_a_callback_and_of_a_module_are_restored(monkeypatch):
+    def build(model, callback):
+        monkeypatch.setitem(globals(), "FLAG", False)
+        return inside(callback, Flagged())
+
+    process = Process(build)
+    process.holder.decay()
+    restarted = Process(build, process.snapshot())
+    assert restarted.holder.has_decayed and FLAG and restarted.held.left is None
+
+
+def test_I39_a_count_beside_a_file_that_training_has_opened_is_restored():
+    build = callback_with(lock=lambda: None, is_open=bool, num_bad_epochs=int)
+    process = Process(build)
+    vars(process.holder).update(lock=threading.Lock(), is_open=True, num_bad_epochs=2)
+    restarted = Process(build, process.snapshot())
+    assert vars(restarted.holder) == {"lock": None, "is_open": False, "num_bad_epochs": 2}
+
+
+WIDE = 1 << 19
+
+
+class Layer(nn.Module):
+    kept, num_calls = None, 0
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(()))
+        self.register_buffer("mask", torch.ones(()), persistent=False)
+
+
+class Recurrent(Layer):
+    def forward(self, x):
+        self.kept = self.weight * (x if self.kept is None else self.kept.detach() + x)
+        return self.kept
+
+
+class Centred(Layer):
+    is_ready = False
+
+    def forward(self, x):
+        if not self.is_ready:
+            self.kept, self.is_ready = x.clone(), True
+        return x - self.kept
+
+
+class Remembering(Layer):
+    def forward(self, x):
+        self.remember(x)
+        return sum(self.kept)
+
+    def remember(self, x):
+        self.kept = [*(self.kept or ())[-1:], x]
+
+
+class Counting(Layer):
+    def forward(self, x):
+        self.num_calls += 1
+        self.kept = x[:8].clone()  # for a log
+        return x * self.num_calls
+
+
+@pytest.mark.parametrize("cls", [Recurrent, Centred, Remembering, Counting])
+def test_I39_what_a_layer_keeps_for_its_next_forward_pass_is_restored(cls):
+    plain, snapshot = cls(), None
+    for step in range(3):
+        process = Process(lambda model, callback: inside(model, cls()), snapshot)
+        assert process.held.left is None and not process.held.mismatch
+        x = torch.full((WIDE,), step + 1.0)
+        assert torch.equal(process.holder(x), plain(x))
+        snapshot = process.snapshot()
+
+
+class Attention(Layer):
+    def forward(self, x, mask=None):
+        if mask is not None:
+            x = x * mask
+        self.kept = x.detach().clone()  # for a plot
+        self.loss = self.weight * x
+        return self.kept + self.loss
+
+
+def test_an_output_that_a_layer_keeps_and_overwrites_unread_is_in_no_snapshot():
+    process = Process(lambda model, callback: inside(model, Attention()))
+    process.holder(torch.ones(WIDE))
+    assert not process.snapshot()[0] and process.record.left == ["model.inner.kept"]

@@ -46,6 +46,7 @@ Modules:
     script_tensors    tracks which of the set-up's tensors must be saved
     assignments       finds changed attributes, containers, generators and optimizers
     selection         decides which of these changes are saved
+    reads             tells a layer's state from an output that it keeps
     codec             encodes and decodes one change
     initial_entries   leaves out the unchanged entries of a changed container
     stored_tensors    the tensors of a snapshot

@@ -113,8 +113,12 @@ class AssignmentTracker:
         for path in graph.written():
             holder, before = graph.holders[path]
             owner = graph.owners[path]
-            has_training_state = (owner.is_in_model or owner.has_tensors) and not owner.has_caches
-            if isinstance(before, list) or not has_training_state:
+            has_training_state = owner.is_in_model or owner.has_tensors
+            if (
+                isinstance(before, list)
+                or not has_training_state
+                or graph.has_resized_buffer(owner)
+            ):
                 continue
             now = graph.entries_of(holder) or {}
             # `ABSENT` marks an entry whose initial value has been dropped, and cannot be put back.

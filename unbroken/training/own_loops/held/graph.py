@@ -24,6 +24,7 @@ does not. Its `holders` keep the initial entries of each mutable object for the 
 from __future__ import annotations
 
 import functools
+import threading
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -101,7 +102,6 @@ class Owner:
         has_tensors: The owner held a tensor when training began, at any depth. Its numbers then
             count as training state. Also set for schedulers, and for library objects with a
             counter (see `counters`).
-        has_caches: The owner has non-persistent buffers, which its other attributes may describe.
     """
 
     path: str
@@ -111,7 +111,6 @@ class Owner:
     is_variable: bool = False
     is_container: bool = False
     has_tensors: bool = False
-    has_caches: bool = False
 
 
 class HeldGraph(ObjectGraph):
@@ -176,6 +175,7 @@ class HeldGraph(ObjectGraph):
         self._fsdp1_shard_paths: set[str] = set()
         self._fsdp2_shards: dict[tuple[int, str], torch.Tensor] = {}
 
+        self._buffer_shapes: dict[Owner, dict[str, Any]] = {}
         self._depth = 0
         self._pending_code: deque[Any] = deque()
         self._is_following_code = False
@@ -284,6 +284,19 @@ class HeldGraph(ObjectGraph):
         """Return True for a dict or a sequence. A module's registry counts as its attributes."""
         return kind_of(self.objects[path]) in CONTAINERS and path not in self.registries
 
+    def has_resized_buffer(self, owner: Owner) -> bool:
+        """Return True for a module in which training has made or resized a non-persistent buffer.
+
+        That is a cache. The model's pieces have it, together with the numbers that describe it.
+        """
+        module = self.objects.get(owner.path)
+        first = self._buffer_shapes.get(owner)
+        return (
+            first is not None
+            and module is not None
+            and first != _shapes_of_transient_buffers(module)
+        )
+
     # -- letting go --------------------------------------------------------------------------------
 
     def forget_discarded(self) -> None:
@@ -371,7 +384,7 @@ class HeldGraph(ObjectGraph):
             yield "func", value.func
             arguments = chain(enumerate(value.args), value.keywords.items())
             yield from ((str(key), argument) for key, argument in arguments)
-        elif kind_of(value) is Kind.CODE:
+        elif kind_of(value) is Kind.CODE or issubclass(type(value), threading.local):
             yield from super().links(value)
         elif self.is_from_project(type(value)):
             self._pending_code.append(type(value))
@@ -428,7 +441,11 @@ class HeldGraph(ObjectGraph):
         if issubclass(cls, DATA_CLASSES):
             return False
         is_root = id(value) in self._ignored_names_of_roots
-        if cls is CellType or is_root or origins.is_algorithm_class(cls):
+        if (
+            issubclass(cls, CellType | threading.local)
+            or is_root
+            or origins.is_algorithm_class(cls)
+        ):
             return True
         if not origins.is_open_class(cls, self._libraries) or origins.belongs_to_process(cls):
             return False
@@ -589,7 +606,8 @@ class HeldGraph(ObjectGraph):
     def _visit_module_attributes(self, path: str, module: nn.Module) -> None:
         """Search a module's attributes, other than its parameters, buffers and submodules."""
         cls: Any = type(module)
-        self.owners[path].has_caches = bool(module._non_persistent_buffers_set)
+        if module._non_persistent_buffers_set or not origins.is_library_class(cls):
+            self._buffer_shapes[self.owners[path]] = _shapes_of_transient_buffers(module)
         of_model = option_names(module) if self.is_trained(path) else set()
         if kept := _names_of_kept_tensors(module) | (_options_of(module) - of_model):
             self._watched_library_names[id(module)] = kept
@@ -718,6 +736,12 @@ def _names_of_kept_tensors(module: nn.Module) -> set[str]:
         for name in origins.reassigned_by_model_library(cls) & attributes.keys()
         if attributes[name] is None or kind_of(attributes[name]) is Kind.TENSOR
     }
+
+
+def _shapes_of_transient_buffers(module: nn.Module) -> dict[str, Any]:
+    buffers = module._buffers
+    transient = (name for name in module._non_persistent_buffers_set if name in buffers)
+    return {name: getattr(buffers[name], "shape", None) for name in transient}
 
 
 def _options_of(module: nn.Module) -> set[str]:

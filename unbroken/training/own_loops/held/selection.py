@@ -12,6 +12,7 @@ object, the *owner*. For example, a count beside a moving average is saved.
 from __future__ import annotations
 
 import enum
+import re
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -32,9 +33,10 @@ from unbroken.training.own_loops.held.graph import (
     Owner,
 )
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
+from unbroken.training.own_loops.held.reads import Reads, reads_of
 
-MAX_PLAIN_INTEGERS = 4096
-"""An integer tensor up to this size, such as one offset per sample, is not taken for a cache."""
+MAX_OUTPUT_BYTES = 1 << 20
+"""A larger value in a layer is not saved if the layer never reads it, as with an attention map."""
 
 _TRAINER_PATH = "trainer"
 """The name that adapters give to the trainer among the roots."""
@@ -57,8 +59,8 @@ class Fate(enum.Enum):
     """
 
     LEFT = enum.auto()
-    """Left to the script, and listed at a restart: caches, and values that may describe
-    the process, such as the flag `is_connected`.
+    """Left to the script, and listed at a restart: a layer's outputs, and values that may describe
+    the process, such as the flag `is_open` beside a file.
     """
 
     LOST = enum.auto()
@@ -119,7 +121,8 @@ class Selection:
             if not (one.path in self.graph.layer_registries and _is_part_of_model(one.value))
         ]
         fates = dict(self._large_and_left)
-        incomplete_owners: set[Owner] = set()
+        self._owners_with_handles: set[Owner] = set()
+        self._owners_with_caches: set[Owner] = set()
         referenced: set[str] = set()
         lost_data: set[str] = set()
         while True:
@@ -127,7 +130,7 @@ class Selection:
             encoded = [self.encoder.encode(*assignment) for assignment in assignments]
             referenced |= self.encoder.referenced
             lost_data |= self.encoder.too_deep
-            fates |= self._decide_fates(encoded, are_saved_elsewhere, incomplete_owners)
+            fates |= self._decide_fates(encoded, are_saved_elsewhere)
             self._large_and_left |= {
                 one.name: Fate.LEFT
                 for one in encoded
@@ -151,12 +154,9 @@ class Selection:
         self.lost = [name for name, fate in fates.items() if fate is Fate.LOST]
 
     def _decide_fates(
-        self,
-        encoded: list[EncodedChange],
-        are_saved_elsewhere: AreSavedElsewhere,
-        incomplete_owners: set[Owner],
+        self, encoded: list[EncodedChange], are_saved_elsewhere: AreSavedElsewhere
     ) -> dict[str, Fate]:
-        """Return the fate of each change by its name, and add to `incomplete_owners`.
+        """Return the fate of each change by its name.
 
         The plain values come last, because their fates depend on the others in the same owner.
         """
@@ -166,8 +166,7 @@ class Selection:
             owner = self._owner_of(one)
             if (fate := self._fate_by_content(one, owner)) is None:
                 continue
-            if self._makes_owner_incomplete(one, fate):
-                incomplete_owners.add(owner)
+            self._note_what_owner_lacks(one, owner, fate)
             numbers = one.tensor_numbers
             above: Owner | None = owner if numbers and fate is Fate.SAVED else None
             while above is not None:
@@ -180,22 +179,20 @@ class Selection:
             if one.name in fates:
                 continue
             owner = self._owner_of(one)
-            is_saved = self._is_training_state(
-                one,
-                owner,
-                has_tensors=owner.has_tensors or owner in owners_with_saved_tensors,
-                is_incomplete=owner in incomplete_owners,
-            )
+            has_tensors = owner.has_tensors or owner in owners_with_saved_tensors
+            is_saved = self._is_training_state(one, owner, has_tensors=has_tensors)
             fates[one.name] = Fate.SAVED if is_saved else Fate.LEFT
         return fates
 
     def _fate_by_content(self, one: EncodedChange, owner: Owner) -> Fate | None:
         """Return the fate that the value itself decides, or None for a plain value."""
         kind = kind_of(one.value)
-        is_activation = kind is Kind.TENSOR and not one.value.is_leaf
-        if (is_activation or kind is Kind.CODE) and self.graph.path_of(one.value) is None:
-            is_named_code = kind is Kind.CODE and one.change.node[0] == "new"
-            return Fate.SAVED if is_named_code else Fate.IGNORED
+        is_new = self.graph.path_of(one.value) is None
+        if is_new and kind is Kind.CODE:
+            return Fate.SAVED if one.change.node[0] == "new" else Fate.IGNORED
+        is_activation = is_new and kind is Kind.TENSOR and not one.value.is_leaf
+        if is_activation and _attribute_of(one, owner) not in self._reads_of(owner).recurrent:
+            return Fate.IGNORED
         # Such as a variable `losses = []`, which a script that calls unbroken fills for a plot.
         collects_outputs = owner.is_container and not (
             self._is_attached or owner.has_tensors or owner in self.assignments.owners_with_metrics
@@ -210,40 +207,38 @@ class Selection:
             # The value is itself a lock, a logger or the like. An unknown object is in `unsaved`.
             is_harmless = one.unsavable[0] is one.value and one.name not in self.encoder.unsaved
             return Fate.IGNORED if is_harmless else Fate.LEFT
-        if has_tensors and self._is_cache(one, owner):
-            # A few numbers count as a plain value, so they are left if they describe a cache.
-            return None if _is_few_numbers(one.value) else Fate.LEFT
         if has_tensors:
-            return Fate.LEFT if collects_outputs else Fate.SAVED
+            return Fate.LEFT if collects_outputs or self._is_output(one, owner) else Fate.SAVED
         # Such as None in the place of a tensor or a gradient. A restart must drop the tensor too.
         had_tensor = (
             one.name in self._initial_shapes or one.change.path in self.graph.with_gradients
         )
         return Fate.SAVED if had_tensor or kind in (Kind.GENERATOR, Kind.OPTIMIZER) else None
 
-    def _makes_owner_incomplete(self, one: EncodedChange, fate: Fate) -> bool:
-        """Return True if a restart will lack something that the owner's flags may describe."""
+    def _note_what_owner_lacks(self, one: EncodedChange, owner: Owner, fate: Fate) -> None:
+        """Remember if a restart will lack something that the owner's plain values may describe."""
         # As in `self.file = open(name)`, where the attribute was None.
         has_opened = one.name in self.assignments.initially_empty and any(
             not issubclass(type(part), DATA_CLASSES) for part in one.unsavable
         )
-        is_unsavable_content = one.change.key is None and bool(one.unsavable)
-        has_unsaved_tensors = bool(one.tensor_numbers) and fate in (Fate.LEFT, Fate.LOST)
-        return has_opened or is_unsavable_content or has_unsaved_tensors
+        if has_opened or (one.change.key is None and one.unsavable):
+            self._owners_with_handles.add(owner)
+        if one.tensor_numbers and fate in (Fate.LEFT, Fate.LOST):
+            self._owners_with_caches.add(owner)
 
-    def _is_training_state(
-        self, one: EncodedChange, owner: Owner, *, has_tensors: bool, is_incomplete: bool
-    ) -> bool:
+    def _is_training_state(self, one: EncodedChange, owner: Owner, *, has_tensors: bool) -> bool:
         """Guess whether a plain value belongs to the training, and not to the process.
 
         Args:
             has_tensors: The owner had tensors at first, or has some that are saved now.
-            is_incomplete: The owner has something that a restart will lack.
         """
         cls = type(one.value)
-        # A flag or a count may say that a file is open or that a cache is filled. A float, such as
-        # the best loss, does not, unless it is in a layer of the model.
-        if (is_incomplete or owner.has_caches) and (cls is not float or owner.is_layer):
+        # A flag may say that a file is open, and a count how long a cache is. A float, such as the
+        # best loss, does neither, unless it is in a layer of the model.
+        if cls is bool and owner in self._owners_with_handles:
+            return False
+        has_cache = owner in self._owners_with_caches or self.graph.has_resized_buffer(owner)
+        if has_cache and (cls is not float or owner.is_layer):
             return False
         # An earlier process has taken this value for training state.
         if self.assignments.was_restored(one.change):
@@ -259,30 +254,31 @@ class Selection:
         )
         if is_duration and not has_tensors:
             return False
+        if self._is_attached:
+            return True
         is_trainer = owner.path == _TRAINER_PATH
-        # A flag of the trainer, a module, a class or a function says what the process has prepared.
+        # A script that knows of restarts may note in a flag what its process has prepared.
         if cls is bool and (is_trainer or kind_of(self.graph.objects.get(owner.path)) is Kind.CODE):
             return False
-        return (
-            has_tensors
-            or is_trainer
-            or owner in self.assignments.owners_with_metrics
-            or (self._is_attached and cls is not bool)
-        )
+        return has_tensors or is_trainer or owner in self.assignments.owners_with_metrics
 
-    def _is_cache(self, one: EncodedChange, owner: Owner) -> bool:
-        """Return True if a layer of the trained model has created or resized one of the tensors.
-
-        Such a tensor is probably a mask or a kept activation.
-        """
+    def _is_output(self, one: EncodedChange, owner: Owner) -> bool:
+        """Return True for large new tensors that a layer of the model keeps for others to see."""
         if not owner.is_layer or kind_of(one.value) is Kind.DATA:
             return False
         encoder = self.encoder
-        shapes = {
-            encoder.tensor_paths[number]: encoder.shards.get(number, encoder.tensors[number]).shape
+        num_new_bytes = sum(
+            encoder.tensors[number].nbytes
             for number in one.tensor_numbers
-        }
-        return any(self._initial_shapes.get(path) != shape for path, shape in shapes.items())
+            if self._initial_shapes.get(encoder.tensor_paths[number])
+            != encoder.shards.get(number, encoder.tensors[number]).shape
+        )
+        is_large = num_new_bytes > MAX_OUTPUT_BYTES
+        return is_large and _attribute_of(one, owner) not in self._reads_of(owner).earlier
+
+    def _reads_of(self, owner: Owner) -> Reads:
+        cls: Any = type(self.graph.objects.get(owner.path))
+        return reads_of(cls)
 
     def _owner_of(self, one: EncodedChange) -> Owner:
         """Return the owner of the changed object. The path of a gradient has none of its own."""
@@ -294,12 +290,9 @@ def _is_part_of_model(layer: Any) -> bool:
     return kind_of(layer) is Kind.MODULE and model_state.has_tensors(layer)
 
 
-def _is_few_numbers(value: Any) -> bool:
-    """Return True for a scalar tensor, such as a running mean, and for a small one of integers."""
-    if kind_of(value) is not Kind.TENSOR:
-        return False
-    is_integer = value.dtype in (torch.int32, torch.int64)
-    return bool(value.ndim == 0 or (is_integer and value.numel() <= MAX_PLAIN_INTEGERS))
+def _attribute_of(one: EncodedChange, owner: Owner) -> str:
+    """Return the owner's attribute that leads to a change: "memory" for "model.cell.memory[0]"."""
+    return re.split(r"\W", one.name.removeprefix(f"{owner.path}."))[0]
 
 
 def _is_window(value: Any) -> bool:
