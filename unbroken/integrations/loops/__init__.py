@@ -118,6 +118,7 @@ Saving and restoring:
     iterator_stubs           replaces unsaved parts of an iterator that is about to be discarded
     new_loaders              loaders that the loop builds during training
     new_optimizers           optimizers that it builds
+    more_epochs              continues a finished loop with more epochs or patience
     resplit                  converts a position to another number of ranks or batch size
     upgrade                  what the runs of earlier releases need
     rank_drift               recovers after one rank has left out a batch

@@ -42,7 +42,7 @@ def why_true(site: Site, condition: ast.expr, frame: FrameType) -> Why | None:
     if not isinstance(call, ast.Call):
         return None
     names = frame.f_globals | dict(frame.f_locals)
-    function = _evaluate(call.func, names)
+    function = evaluate(call.func, names)
     code = getattr(_undecorated(function), "__code__", None)
     if code is None or code.co_filename not in SOURCES:
         return None
@@ -50,7 +50,7 @@ def why_true(site: Site, condition: ast.expr, frame: FrameType) -> Why | None:
     if not pauses:
         return None
     inner = _names_in_call(function, call, names)
-    values = [_UNKNOWN if end is None else _evaluate(end, inner) for end in ends]
+    values = [_UNKNOWN if end is None else evaluate(end, inner) for end in ends]
     return "end" if any(values) else "pause"
 
 
@@ -88,7 +88,8 @@ It is truthy, so `why_true` takes a condition that it cannot evaluate for the en
 """
 
 
-def _evaluate(node: ast.expr, names: dict[str, Any]) -> Any:
+def evaluate(node: ast.expr, names: dict[str, Any]) -> Any:
+    """Return the value of an expression of the script, or `_UNKNOWN` if it may have an effect."""
     parts = list(ast.walk(node))
     used = (names.get(part.id) for part in parts if isinstance(part, ast.Name))
     if not all(isinstance(part, _WITHOUT_EFFECT) for part in parts):
@@ -117,8 +118,8 @@ def _names_in_call(function: Any, call: ast.Call, names: dict[str, Any]) -> dict
     if not is_unpacked and all(one.arg for one in call.keywords):
         bound = inspect.signature(plain).bind(
             *([function.__self__] if inspect.ismethod(function) else []),
-            *(_evaluate(one, names) for one in call.args),
-            **{str(one.arg): _evaluate(one.value, names) for one in call.keywords},
+            *(evaluate(one, names) for one in call.args),
+            **{str(one.arg): evaluate(one.value, names) for one in call.keywords},
         )
         bound.apply_defaults()
         inner |= bound.arguments

@@ -35,7 +35,7 @@ class Level:
         first: For a loop over a `range`, its first number. A restart keeps that number, although a
             script that loads its own checkpoint may now write `range(start_epoch, ...)` with
             another one. If `generator` is set, this is the number of items so far instead.
-        stop: The number that follows that range's last one.
+        stop, step: The number that follows that range's last one, and the distance between two.
         has_run_out: The `for` statement has taken all items, and has not been left by `break`.
         num_entered: How many training loops the current iteration has entered.
         top: The encoded variables at the start of the current iteration, if `has_inner`.
@@ -59,6 +59,7 @@ class Level:
     cursor: Cursor | None = None
     first: int | None = None
     stop: int | None = None
+    step: int = 1
     has_run_out: bool = False
     num_entered: int = 0
     top: Capture | None = None

@@ -54,6 +54,7 @@ from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.losses import StepLoss
+from unbroken.integrations.loops.more_epochs import Ending
 from unbroken.integrations.loops.resplit import (
     convert_position,
     loaders_in_use,
@@ -136,6 +137,7 @@ class LoopRun(Adapter):
         self._updates = LoopUpdates(trained)
         self._skipper = StepSkipper(trained, self._updates.stepped)
         self._variables = LoopVariables(graph, trained, self._levels)
+        self._ending = Ending(root)
         self._loss = StepLoss()
         self._lost_position: Finding | None = None
 
@@ -205,8 +207,8 @@ class LoopRun(Adapter):
         state = self._variables.state(
             self._live_names, levels, self.own_loop.completed, is_finished=self._is_finished
         )
-        if self._is_finished and self._has_run_out():
-            state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"])
+        if self._is_finished and (ending := self._ending.state()):
+            state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
         return {
             **state,
             "gradients": gradient_state(
@@ -215,11 +217,6 @@ class LoopRun(Adapter):
             **self._skipper.state(),
             **megatron_core.rank_state(self._trained.megatron),
         }
-
-    def _has_run_out(self) -> bool:
-        """Return True if the outermost loop has reached the end of a `range`, and nothing else."""
-        root = self._levels[0]
-        return root.has_run_out and root.stop is not None and not root.site.node.orelse
 
     def _loader_change(self, saved: Mapping[str, Any]) -> SplitChange | None:
         """Return how the size of the training loader differs from the snapshot's, or None."""
@@ -365,9 +362,8 @@ class LoopRun(Adapter):
         LOADERS.active_cursors.remove(level.cursor)
         if self._may_be_extended:
             self._may_be_extended = False
-            stop = self.own_loop.rank_state["sequel"]["stop"]
-            is_longer = type(iterable) is range and bool(range(stop, iterable.stop, iterable.step))
-            self._begin(is_extended=is_longer)
+            sequel = self.own_loop.rank_state["sequel"]
+            self._begin(is_extended=self._ending.continues(sequel, iterable))
             if self._pending_resume is not None:
                 self._pending_resume.prepare_level(level)
         # The iterable may be a generator that trains. If the snapshot has a goal for this cursor,
@@ -384,7 +380,8 @@ class LoopRun(Adapter):
             # pass `range(start_epoch, ...)`, and the saved count would skip too much.
             level.first = iterable.start if level.first is None else level.first
             iterable = range(level.first, iterable.stop, iterable.step)
-            level.stop = level.first + len(iterable) * iterable.step
+            level.step = iterable.step
+            level.stop = level.first + len(iterable) * level.step
             if self._pending_resume is not None:
                 self._pending_resume.resume.adjust_range_goal(level, iterable)
         elif level is self._levels[0] and issubclass(type(iterable), Iterator):
@@ -481,6 +478,8 @@ class LoopRun(Adapter):
             lambda: cause_of_pause(level, tested, lambda why: exchange.share(why, Why))
         )
         if condition is None:
+            if level is self._levels[0]:
+                self._ending.note_break(number)
             return
         self._updates.pause(f"`{ast.unparse(condition)}` in the loop at {level.site.place}")
         if (

@@ -107,7 +107,6 @@ class LoopVariables:
         return {
             "position": msgspec.msgpack.encode(position),
             "tensors": [indices.get(view_key(one), one) for one in tensors],
-            "stop": root.stop,
         }
 
     def capture(self, live: Names, *, is_snapshot: bool = True) -> Capture:

@@ -227,6 +227,7 @@ class Relaunch:
         self._copy_to: str | None = None
         self._found = _Assessment()
         self._step = 0
+        self._unsaid_warning = ""
         self._launches: list[LaunchSettings] | None = None
 
     @cached_property
@@ -296,7 +297,10 @@ class Relaunch:
         if action is Action.REFUSE:
             raise Refused(_refusal(self._directory or folder, plan.step, found, self._copy_to))
         if action is Action.WARN and exchange.rank == 0:
-            logger.warning(self._warning(found, plan.step))
+            self._unsaid_warning = self._warning(found, plan.step)
+            # Only the loop can tell whether a finished run continues, or is refused after all.
+            if not (job.may_refuse and found.progress is Progress.EXTENDED):
+                self._say_warning()
         if not job.may_refuse and Permission.DATA not in config.permissions:
             return ()
         has_steps = found.progress is not Progress.FINISHED
@@ -342,6 +346,7 @@ class Relaunch:
             and decide(found.progress, found.differences, found.start) is Action.REFUSE
         ):
             raise Refused(_refusal(self._directory, self._step, found, self._copy_to))
+        self._say_warning()
 
     def require_own_result(self, step: int) -> None:
         """Raise Refused if the stored weights are another experiment's.
@@ -353,6 +358,12 @@ class Relaunch:
         self._found = _Assessment()
         if decide(found.progress, found.differences, found.start) is Action.REFUSE:
             raise Refused(_refusal(self._directory, step, found, self._copy_to))
+        self._say_warning()
+
+    def _say_warning(self) -> None:
+        if self._unsaid_warning:
+            logger.warning(self._unsaid_warning)
+        self._unsaid_warning = ""
 
     def _read_launches(self, folder: str) -> list[LaunchSettings]:
         if self._launches is None:

@@ -41,6 +41,22 @@ for epoch in range(epochs):
 """
 
 
+PATIENT = """
+waited, seen = 0, 0
+for epoch in range(9):
+    for batch in DataLoader(Noisy(8), 4, shuffle=True):
+        seen += 1
+        update(batch + 0.01 * seen)
+    if epoch == 1:
+        waited = 0
+    else:
+        waited += 1
+        if waited >= epochs:
+            print("No improvement")
+            break
+"""
+
+
 @pytest.fixture
 def finished(tmp_path, monkeypatch):
     def finished(text, every=100):
@@ -57,7 +73,9 @@ def finished(tmp_path, monkeypatch):
     return finished
 
 
-@pytest.mark.parametrize("text", [NESTED, FLAT, OWN_RESUME], ids=["nested", "flat", "own resume"])
+@pytest.mark.parametrize(
+    "text", [NESTED, FLAT, OWN_RESUME, PATIENT], ids=["nested", "flat", "own resume", "patience"]
+)
 @pytest.mark.parametrize("every", [1, 100])
 def test_it_trains_only_the_further_epochs(finished, text, every):
     script, expected, num_left = finished(text, every)
@@ -65,16 +83,35 @@ def test_it_trains_only_the_further_epochs(finished, text, every):
     assert script.attached() == expected and script.num_updates == 0
 
 
-def test_a_failure_in_the_first_further_step_loses_nothing(finished):
+def test_a_failure_in_the_first_further_step_loses_nothing(finished, capfd):
     script, expected, _ = finished(NESTED)
     assert script.attached(fail_after=1) is None
+    assert "continues from step 6:\n  changed: --epochs" in capfd.readouterr().err
     assert script.attached() == expected
 
 
-def test_a_loop_that_has_stopped_early_does_not_go_on(finished):
+def test_a_loop_that_has_stopped_early_does_not_go_on(finished, capfd):
     script, expected, _ = finished(STOPS_EARLY)
     assert "--epochs" in script.refusal()
+    assert "continues from step" not in capfd.readouterr().err
     assert script.allowing("settings") == expected and script.num_updates == 0
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        PATIENT + "    optimizer.param_groups[0]['lr'] /= 2",
+        PATIENT.replace(
+            'print("No improvement")', "model.load_state_dict(small_model().state_dict())"
+        ),
+        PATIENT.replace("waited >= epochs", "waited >= 2"),
+        PATIENT.replace("waited += 1", "epochs -= 1").replace("waited >= epochs", "0 >= epochs"),
+    ],
+    ids=["code follows", "other weights", "same patience", "counted down"],
+)
+def test_more_patience_is_refused_unless_the_next_epoch_would_follow(finished, text):
+    script, _, _ = finished(text)
+    assert "--epochs" in script.refusal()
 
 
 @pytest.mark.parametrize("every", [1, 100])
