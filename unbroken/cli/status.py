@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from unbroken.cli import planning
 from unbroken.cli.output import (
@@ -25,12 +27,13 @@ from unbroken.cli.output import (
 )
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.journal.spikes import SPIKES_FILE, RecentSpikes, SpikeRecord
-from unbroken.core.ports import SystemClock, unix_time
+from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import duration
 
 if TYPE_CHECKING:
     from unbroken.health.job.outlook import Outlook
     from unbroken.health.job.reports import JobHealth
+    from unbroken.reporting.spending import Spending
     from unbroken.reporting.state import Status
     from unbroken.store.repository import Repository
     from unbroken.web.watcher import Watcher
@@ -78,29 +81,47 @@ def command(
                 many_runs.status(fleet, watch=watch, as_json=as_json)
                 return
             clock = SystemClock()
-            if lineage == MAIN_LINEAGE and os.path.isdir(f"{folder.rstrip('/')}-2"):
-                folder = _unfinished_training(folder)
-            watcher = Watcher(folder, options, clock)
-            # Only the cost needs the whole journal.
-            watcher.update(with_history=per_hour is not None)
-            _warn_of_copy(watcher.repository)
-            _show(watcher, clear=watch, as_json=as_json)
-            while watch:
+
+            @functools.cache
+            def watcher_of(directory: str) -> Watcher:
+                return Watcher(directory, options, clock)
+
+            def update(directory: str) -> Watcher:
+                # Only the cost needs the whole journal.
+                watcher_of(directory).update(with_history=per_hour is not None)
+                return watcher_of(directory)
+
+            first = update(folder)
+            _warn_of_copy(first.repository)
+            while True:
+                later = _later_training(folder, first, update) if lineage == MAIN_LINEAGE else None
+                _show(later or first, _status_of(first).spending, clear=watch, as_json=as_json)
+                if not watch:
+                    break
                 clock.sleep(RENEW_S)
-                watcher.update(with_history=per_hour is not None)
-                _show(watcher, clear=watch, as_json=as_json)
+                update(folder)
 
 
-def _unfinished_training(first: str) -> str:
-    """Return the folder of the command's last training, if `first` has ended and that has not."""
+def _later_training(
+    folder: str, first: Watcher, update: Callable[[str], Watcher]
+) -> Watcher | None:
+    """Return the command's last training, if the one in `folder` has finished and that has not."""
     from unbroken.cli.other_trainings import last_training
-    from unbroken.reporting.status import status_at
+    from unbroken.store.tiers.choose import is_object
 
-    now_s, last = unix_time(SystemClock()), last_training(first)
-    if last == first or not status_at(first, now_s).finished or status_at(last, now_s).finished:
-        return first
-    say(f"The training in {first} has finished, so this is the status of {last}.")
-    return last
+    may_have_more = is_object(folder) or os.path.isdir(f"{folder.rstrip('/')}-2")
+    if not (_status_of(first).finished and may_have_more):
+        return None
+    last = last_training(folder)
+    if last == folder or _status_of(later := update(last)).finished:
+        return None
+    say(f"The training in {folder} has finished, so this is the status of {last}.")
+    return later
+
+
+def _status_of(watcher: Watcher) -> Status:
+    assert watcher.view.status is not None, "an update without one raises"
+    return watcher.view.status
 
 
 def _warn_of_copy(repository: Repository | None) -> None:
@@ -117,14 +138,15 @@ def _warn_of_copy(repository: Repository | None) -> None:
         )
 
 
-def _show(watcher: Watcher, *, clear: bool, as_json: bool) -> None:
+def _show(watcher: Watcher, spending: Spending | None, *, clear: bool, as_json: bool) -> None:
+    """Print one status. `spending` is the whole command's, which its first run stores."""
     from unbroken.cli.run_state import print_state, state_keys
     from unbroken.reporting.summaries import cost_lines
     from unbroken.store.tiers.choose import name_of
 
     view, repository = watcher.view, watcher.repository
-    status, health, cost = view.status, view.health, view.history.cost if view.history else None
-    assert status is not None, "an update without one raises"
+    status = replace(_status_of(watcher), spending=spending)
+    health, cost = view.health, view.history.cost if view.history else None
     outlook, spikes = None, []
     if repository is not None:
         folder = name_of(repository.tier)
