@@ -87,9 +87,11 @@ def command(
                 return Watcher(directory, options, clock)
 
             def update(directory: str) -> Watcher:
-                # Only the cost needs the whole journal.
-                watcher_of(directory).update(with_history=per_hour is not None)
-                return watcher_of(directory)
+                watcher = watcher_of(directory)
+                watcher.update(with_history=per_hour is not None)
+                if per_hour is None and watcher.needs_history():
+                    watcher.update()
+                return watcher
 
             first = update(folder)
             _warn_of_copy(first.repository)

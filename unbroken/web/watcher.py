@@ -32,6 +32,7 @@ from unbroken.core.log import logger
 from unbroken.core.ports import Clock, unix_time
 from unbroken.health.files import NODES
 from unbroken.health.job.reports import read_health
+from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import Money
 from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.budget import cost_of
@@ -44,6 +45,7 @@ from unbroken.reporting.status import launches_of, read_status, status_before_ru
 from unbroken.reporting.timeline import (
     AttemptReader,
     earlier_attempts,
+    entries_of,
     has_steps,
     journal_end_s,
     outline_of,
@@ -55,10 +57,12 @@ from unbroken.store.logs.log import reach
 from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import absolute, is_object, name_of, tier_at
+from unbroken.web.concerns import REPEATED_FAILURES
 from unbroken.web.series import EXACT_POINTS, MAX_POINTS, MAX_SERIES, Metrics
 from unbroken.web.view import History, View
 
 POLL_S = 1.0
+QUICK_HISTORY_STEPS = 20_000
 MAX_BUSY_SHARE = 0.05
 """The ledger of a long run is rebuilt rarely enough to take at most this share of a core.
 
@@ -138,6 +142,23 @@ class Watcher:
     def repository(self) -> Repository | None:
         """The run as of the last update, if there is one."""
         return self._run.repository if self._run else None
+
+    def needs_history(self) -> bool:
+        """Return True if the history may add a concern to the view, such as a crash loop.
+
+        Every such concern follows a failure. A long history is worth reading only if the failures
+        are frequent.
+        """
+        repository, status = self.repository, self.view.status
+        if repository is None or status is None:
+            return False
+        restarts = repository.log.state.generations[1:]
+        if status.step <= QUICK_HISTORY_STEPS:
+            return bool(restarts)
+        if not status.is_live or len(restarts) < REPEATED_FAILURES:
+            return False
+        opening = next(entries_of(repository, restarts[-REPEATED_FAILURES].number), None)
+        return opening is not None and self.view.read_s - to_unix(opening.time) < HOUR_S
 
     def try_update(self, *, with_history: bool = True) -> View:
         """Like `update`, but an error is shown in the view."""

@@ -157,6 +157,24 @@ def test_a_crash_loop_needs_action_until_the_run_gets_past_it(run, watcher) -> N
     assert list(concerns(watcher)) == ["frequent_failures"]
 
 
+@pytest.mark.parametrize(
+    ("quick_steps", "age_s", "expected"), [(100, 7200, True), (0, 0, True), (0, 7200, False)]
+)
+def test_a_quick_view_asks_for_the_history_if_that_is_short_or_failures_are_frequent(
+    run, watcher, monkeypatch, quick_steps, age_s, expected
+) -> None:
+    monkeypatch.setattr("unbroken.web.watcher.QUICK_HISTORY_STEPS", quick_steps)
+    watcher.update(with_history=False)
+    assert not watcher.needs_history()
+    for _ in range(3):
+        run.start(20, killed=True)
+        run.train(10)
+    run.now_s += age_s
+    run.renew_lease()
+    watcher.update(with_history=False)
+    assert watcher.needs_history() == expected
+
+
 def test_a_failed_checkpoint_needs_action_until_one_succeeds(run, watcher) -> None:
     run.event("save_failed", reason="no space left")
     assert "no space left" in concerns(watcher)["save_failed"]

@@ -204,9 +204,9 @@ class LoopRun(Adapter):
         if self._live_names is None:  # the run is being opened
             return {}
         levels = self._levels if self._has_begun and not self._is_finished else []
-        state = self._variables.state(
-            self._live_names, levels, self.own_loop.completed, is_finished=self._is_finished
-        )
+        step = self.own_loop.completed
+        self._graph.audit.note_step(step, is_last=self.own_loop.state.is_thorough)
+        state = self._variables.state(self._live_names, levels, step, is_finished=self._is_finished)
         if self._is_finished and (ending := self._ending.state()):
             state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
         return {

@@ -20,6 +20,12 @@ import numpy as np
 
 from unbroken.state.discovery.deep_watch import DeepWatch
 
+SEARCH_GROWTH = 8
+"""All paths are searched after a process's steps 1, 8, 64 and so on, whatever that costs.
+
+Most state begins to change early, and the sum of these searches stays small.
+"""
+
 
 class Audit:
     """Watches the objects that a graph has not named. The *place* of each is a path and a number.
@@ -43,6 +49,17 @@ class Audit:
         ids = np.fromiter((id(one) for some in members for one in some), np.int64, self._starts[-1])
         self._order = np.argsort(ids)
         self._ids = ids[self._order]
+        self._first_step: int | None = None
+        self._due_after_steps = 0
+        self._due: set[str] = set()
+
+    def note_step(self, step: int, *, is_last: bool) -> None:
+        """Have the next `scan` search all paths, if that is due after this step."""
+        self._first_step = step if self._first_step is None else self._first_step
+        num_steps = step - self._first_step
+        if is_last or num_steps >= self._due_after_steps:
+            self._due = set(self.watches)
+            self._due_after_steps = max(1, SEARCH_GROWTH * num_steps)
 
     def place_of(self, value: Any) -> tuple[str, int] | None:
         """Return the place of a member, or None for any other value."""
@@ -59,14 +76,15 @@ class Audit:
         """Look for changed members, and return the paths that were not searched.
 
         A path that has never changed, and takes longer than `free_s` seconds to search, is probably
-        a data set. It is searched only now and then.
+        a data set. It is searched only now and then, and when `note_step` has asked for it.
         """
         unsearched = []
         for path, watch in self.watches.items():
             if is_left_out(path):
                 continue
-            if watch.written or watch.is_affordable(free_s):
+            if watch.written or path in self._due or watch.is_affordable(free_s):
                 watch.scan()
             else:
                 unsearched.append(path)
+        self._due.clear()
         return unsearched

@@ -89,7 +89,7 @@ class LoopState:
         self._data = data
         self._config = config
         self._clock = clock
-        self._has_begun = False
+        self.is_thorough = self._has_begun = False
         self.findings = data.findings
         with changing():
             adopt_engines(parts, wrapped)
@@ -226,12 +226,14 @@ class LoopState:
     def before_boundary(self, *, last: bool) -> None:
         """Prepare for a snapshot.
 
-        With `last`, all held tensors are hashed, because no repeated step can show a missed write.
+        With `last`, it sets `is_thorough`: all state is searched and hashed, because no repeated
+        step can show a missed write.
         """
         self.training.models.first_ranks_buffers = {}
+        trial = self._config.trial
+        self.is_thorough = last or trial is not None
         if self._held is not None:
-            trial = self._config.trial
-            self._held.is_thorough = last or trial is not None
+            self._held.note_step(self._completed(), is_thorough=self.is_thorough)
             rank = self._session.exchange.rank
             write_fingerprints(self._held.fingerprints, trial, self._completed(), rank)
 

@@ -1,5 +1,6 @@
 """No data is dropped for its size or its place (I24)."""
 
+import contextlib
 import random
 
 import pytest
@@ -184,6 +185,30 @@ def test_the_audit_finds_a_value_that_is_hidden_from_the_walk(tmp_path, monkeypa
     loop = LOOP.format(write=write.format(paths[-1]), read=f"float({paths[-1]}[0])")
     check_resume(Script(tmp_path, f"import types\nstate = {value}{loop}"))
     assert was_hidden
+
+
+@pytest.mark.parametrize("holder", ["rows", "model.rows"])
+@pytest.mark.parametrize(("first_write", "ending"), [(0, "fail"), (9, "stop")])
+def test_a_container_that_is_slow_to_search_is_searched_at_first_and_at_a_stop(
+    tmp_path, monkeypatch, holder, first_write, ending
+):
+    monkeypatch.setattr(deep_watch.DeepWatch, "is_affordable", lambda *_: False)
+    text = f"""
+        import signal
+        {holder} = [{{"seen": 0}} for _ in range(2000)]
+        for step in range(15):
+            {holder}[1500]["seen"] += step >= {first_write}
+            update(torch.randn(4, 8) + {holder}[1500]["seen"])
+            if step == 10 and (folder / "stop").exists():
+                signal.raise_signal(signal.SIGTERM)
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    (tmp_path / ending).touch()
+    with contextlib.suppress(SystemExit):
+        script.attached(fail_after=7 if ending == "fail" else None)
+    (tmp_path / ending).unlink()
+    assert script.attached() == expected and script.num_updates < 15 and not script.findings()
 
 
 def test_a_resume_with_unsearched_state_is_not_verified(tmp_path, monkeypatch):

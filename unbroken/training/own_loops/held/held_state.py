@@ -74,7 +74,6 @@ class HeldState:
     Attributes:
         outside_models: The optimized parameters that are in no model. They are always saved.
         mismatch: The findings about values that should have been restored, and were not.
-        is_thorough: Set it to make each scan hash all tensors that seem unchanged.
     """
 
     def __init__(
@@ -92,7 +91,7 @@ class HeldState:
         self._clock = clock
         self.outside_models = OutsideModels(parts)
         self.mismatch: list[Finding] = []
-        self.is_thorough = False
+        self._is_thorough = False
         mark_task_handles()
 
         # The values as the script has built them.
@@ -212,6 +211,12 @@ class HeldState:
         self._script_tensors.note_writes_of_hooks(self._ensure_selection().graph)
         self._is_scanning = True
 
+    def note_step(self, step: int, *, is_thorough: bool) -> None:
+        """Call before a boundary. With `is_thorough`, its scans search and hash everything."""
+        self._is_thorough = is_thorough
+        if self._selection is not None:
+            self._selection.graph.audit.note_step(step, is_last=is_thorough)
+
     def scan(self, rank_state: Mapping[str, Any]) -> None:
         """Look for changes, and bring `items` and `record` up to date. Call between two steps.
 
@@ -259,7 +264,7 @@ class HeldState:
         graph.watch_gradients(optimized)
         selection.update(are_saved_elsewhere)
         self._script_tensors.written |= optimized.keys()
-        self._script_tensors.find_written(graph, is_thorough=self.is_thorough)
+        self._script_tensors.find_written(graph, is_thorough=self._is_thorough)
         written_paths = (path for path in graph.tensors if path in self._script_tensors.written)
         written = {
             path: local
