@@ -479,6 +479,16 @@ def test_I39_a_count_beside_a_file_that_training_has_opened_is_restored():
     assert vars(restarted.holder) == {"lock": None, "is_open": False, "num_bad_epochs": 2}
 
 
+def test_a_flag_beside_data_that_cannot_be_saved_is_left_so_that_the_script_prepares_it_again():
+    def loader():
+        return torch.utils.data.DataLoader(range(3))
+
+    build = callback_with(validation=loader, is_prepared=bool)
+    process = Process(build)
+    vars(process.holder).update(validation=loader(), is_prepared=True)
+    assert not Process(build, process.snapshot()).holder.is_prepared
+
+
 WIDE = 1 << 19
 
 

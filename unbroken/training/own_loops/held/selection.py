@@ -122,6 +122,7 @@ class Selection:
         ]
         fates = dict(self._large_and_left)
         self._owners_with_handles: set[Owner] = set()
+        self._owners_with_unsaved: set[Owner] = set()
         self._owners_with_caches: set[Owner] = set()
         referenced: set[str] = set()
         lost_data: set[str] = set()
@@ -223,8 +224,10 @@ class Selection:
         )
         if has_opened or (one.change.key is None and one.unsavable):
             self._owners_with_handles.add(owner)
-        if one.tensor_numbers and fate in (Fate.LEFT, Fate.LOST):
-            self._owners_with_caches.add(owner)
+        if fate in (Fate.LEFT, Fate.LOST):
+            self._owners_with_unsaved.add(owner)
+            if one.tensor_numbers:
+                self._owners_with_caches.add(owner)
 
     def _is_training_state(self, one: EncodedChange, owner: Owner, *, has_tensors: bool) -> bool:
         """Guess whether a plain value belongs to the training, and not to the process.
@@ -254,10 +257,11 @@ class Selection:
         )
         if is_duration and not has_tensors:
             return False
-        if self._is_attached:
+        # A trainer may replace its validation set by a prepared one, and note that in a flag.
+        if self._is_attached and not (cls is bool and owner in self._owners_with_unsaved):
             return True
         is_trainer = owner.path == _TRAINER_PATH
-        # A script that knows of restarts may note in a flag what its process has prepared.
+        # A flag of the trainer, a module, a class or a function says what the process has prepared.
         if cls is bool and (is_trainer or kind_of(self.graph.objects.get(owner.path)) is Kind.CODE):
             return False
         return has_tensors or is_trainer or owner in self.assignments.owners_with_metrics
