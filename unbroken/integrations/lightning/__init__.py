@@ -37,6 +37,7 @@ from unbroken.integrations.lightning.kept_batch import LightningBatch
 from unbroken.integrations.lightning.own_checkpoint import save_own_checkpoint
 from unbroken.integrations.lightning.repeated_saves import replacing_lost_saves
 from unbroken.integrations.lightning.skip import SkippedStep
+from unbroken.integrations.lightning.state import metrics_of
 from unbroken.integrations.lightning.step_end import ends_epoch, repeat_step_end, saves_after_batch
 from unbroken.integrations.named_checkpoints import of_lightning
 from unbroken.integrations.stop_flags import watch_stop_flag
@@ -314,7 +315,10 @@ class FittedLoop(Adapter):
             on_open=self._opened,
             on_rewind=self._after_hooks,
             resplit=self._resplit,
-            discovery=lambda: Roots(datasets=self._datasets.savable),
+            discovery=lambda: Roots(
+                ignored_ids={id(metric) for _, metric in metrics_of(trainer.lightning_module)},
+                datasets=self._datasets.savable,
+            ),
         )
         # A sample of the data set identifies the job, unless the data may depend on the epoch.
         if not trainer.reload_dataloaders_every_n_epochs:

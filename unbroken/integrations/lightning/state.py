@@ -317,7 +317,7 @@ class RankPart:
         }
         shown = {name: getattr(connector, name) for name in _SHOWN}
         return {
-            "metrics": {name: _sums(metric) for name, metric in self._metrics()},
+            "metrics": {name: _sums(metric) for name, metric in metrics_of(self._module)},
             "logged": {key: {"how": _how(one), "sums": _sums(one)} for key, one in logged.items()},
             "shown": _detached(storable(shown, "logger_connector", self.objects)),
         }
@@ -419,7 +419,7 @@ class RankPart:
         saved = saved["cut"] or saved
         if change is not None and change.is_resized:
             saved = {**saved, "metrics": {}, "logged": {}}
-        for name, metric in self._metrics():
+        for name, metric in metrics_of(self._module):
             if name in saved["metrics"]:
                 restore_value(f"the metric {name}", partial(_put, metric, saved["metrics"][name]))
         for key, logged in saved["logged"].items():
@@ -517,14 +517,6 @@ class RankPart:
             one
             for one in self._trainer.callbacks
             if not getattr(one.on_load_checkpoint, "__qualname__", "").startswith(_NOTHING_TO_LOAD)
-        ]
-
-    def _metrics(self) -> list[tuple[str, Any]]:
-        """Return the module's torchmetrics objects, whose sums are not in any state_dict."""
-        return [
-            (name, one)
-            for name, one in self._module.named_modules()
-            if "_defaults" in one.__dict__ and hasattr(one, "_update_count")
         ]
 
 
@@ -665,6 +657,15 @@ def _how(result: Any) -> dict[str, Any]:
         "rank_zero_only": sync.rank_zero_only,
     }
     return {name: getattr(meta, name) for name in _LOGGED} | synced
+
+
+def metrics_of(module: Any) -> list[tuple[str, Any]]:
+    """Return a module's torchmetrics objects, whose sums are not in any state_dict."""
+    return [
+        (name, one)
+        for name, one in module.named_modules()
+        if "_defaults" in one.__dict__ and hasattr(one, "_update_count")
+    ]
 
 
 def _sums(metric: Any) -> dict[str, Any]:

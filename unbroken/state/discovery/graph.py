@@ -252,7 +252,8 @@ class ObjectGraph:
         """Begin to watch what lies beyond the limits. Call once, after all walks."""
         roots = self.beyond_limits | {path: [one] for path, one in self.unreadable.items()}
         named = self._paths.keys() - map(id, self.unreadable.values())
-        self.audit = Audit(roots, chain(named, ignored_ids))
+        global_generator = id(np.random.mtrand._rand)  # SciPy's distributions refer to it
+        self.audit = Audit(roots, chain(named, ignored_ids, [global_generator]))
         self.beyond_limits, self.unreadable = {}, {}
 
     # -- looking up --------------------------------------------------------------------------------

@@ -43,8 +43,12 @@ _ALGORITHMS = (
 AdaLoRA's importance scores.
 """
 
-_CONTAINERS = ("collections.", "configparser.", "multiprocessing.sharedctypes.", "scipy.sparse.")
-"""The parts of those libraries whose objects are containers for the script's data."""
+_CONTAINERS = (
+    *("collections.", "configparser.", "multiprocessing.sharedctypes.", "scipy.sparse."),
+    *("scipy.stats._continuous_distns.", "scipy.stats._discrete_distns."),
+    *("scipy.stats._distn_infrastructure.", "scipy.stats._multivariate."),
+)
+"""The parts of those libraries whose objects hold the script's data, or its random generator."""
 
 _MODEL_LIBRARIES = ("transformers",)
 """Those libraries whose modules are the models themselves. No adapter saves their attributes."""

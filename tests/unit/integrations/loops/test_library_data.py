@@ -20,6 +20,8 @@ class Tracker:
 """
 
 CONFIG = "(C := __import__('transformers').PretrainedConfig)(rate=0., text=C(names={'a': []}))"
+METRIC = "model[0].mean = __import__('torchmetrics').MeanMetric()"
+BETA = "__import__('scipy.stats').stats.beta(2, 2)"
 NESTED = "model.config.text.best"
 
 # The first value, what each step does with it, and how it is read at the end.
@@ -51,6 +53,9 @@ KINDS = {
     "saved to memory": ("None", "v = io.BytesIO(bytes([step])) if step < 2 else v", "v.read()"),
     "written to memory": ("io.BytesIO(b'old')", "v.write(bytes([step]))", "v.getvalue(), v.tell()"),
     "closed text": ("io.StringIO()", "step == 1 and v.close()", "v.closed"),
+    "metric of the model": (METRIC, "v.update(step)", "v.compute()"),
+    "distribution": (f"{BETA}; v.random_state = 0", "v.rvs()", "v.rvs()"),
+    "distribution without a seed": (BETA, "v.rvs()", "v.rvs()"),
     "sparse tensor": ("torch.eye(3).to_sparse()", "v = v * 1.5", "v.to_dense()"),
     "sparse in place": ("torch.eye(3).to_sparse()", "v.mul_(1.5)", "v.to_dense()"),
     "option of a loss": ("nn.HuberLoss()", "v.delta += .01", "v.delta"),

@@ -597,8 +597,7 @@ class HeldGraph(ObjectGraph):
             self.unexplored.append("the plain attributes of a model under FSDP1")
             return
         for path, module in self._trained_modules.items():
-            is_metric = "_defaults" in vars(module)  # of torchmetrics; Lightning's adapter saves it
-            if not is_metric:
+            if id(module) not in self.ignored_ids:  # Lightning's adapter saves its metrics itself
                 self._visit_module_attributes(path, module)
 
     # -- modules -----------------------------------------------------------------------------------
