@@ -88,6 +88,31 @@ def update(net, optimizer, batch):
 """
 habit(
     "loop",
+    "builds_its_optimizer_late",
+    2,
+    "LAVIS",
+    **OWN_LOOP,
+    excludes="loader ranks person",
+    top=UPDATE,
+    loop="""
+    del optimizer
+    built = {}
+    loader = torch.utils.data.DataLoader(data, 8, shuffle=True)
+
+    def train_epoch(optimizer):
+        for batch in loader:
+            value = update(net, optimizer, batch)
+        return value
+
+    for epoch in range(EPOCHS):
+        if not built:
+            built["optimizer"] = torch.optim.AdamW(model.parameters(), lr=<lr>)
+        step, value = step + BATCHES, train_epoch(built["optimizer"])
+        <end_epoch>
+    """,
+)
+habit(
+    "loop",
     "yields_steps",
     2,
     **OWN_LOOP,
