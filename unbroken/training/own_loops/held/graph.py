@@ -78,6 +78,9 @@ NO_PARENT = ""
 
 _TORCH_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
+_HOLDERS_OF_VARIABLES = (CellType, threading.local)
+"""These hold a closure's or a thread's variables, which count as those of the object above."""
+
 _SETTINGS = ("config", "generation_config", "args")
 
 _LOOP_COUNTERS = ("_", "epoch")
@@ -441,11 +444,7 @@ class HeldGraph(ObjectGraph):
         if issubclass(cls, DATA_CLASSES):
             return False
         is_root = id(value) in self._ignored_names_of_roots
-        if (
-            issubclass(cls, CellType | threading.local)
-            or is_root
-            or origins.is_algorithm_class(cls)
-        ):
+        if issubclass(cls, _HOLDERS_OF_VARIABLES) or is_root or origins.is_algorithm_class(cls):
             return True
         if not origins.is_open_class(cls, self._libraries) or origins.belongs_to_process(cls):
             return False
@@ -464,7 +463,7 @@ class HeldGraph(ObjectGraph):
         """Return a new owner for a root, a variable or an object. Return the parent's otherwise."""
         parent_owner = self.owners[parent]
         kind = kind_of(value)
-        is_cell = type(value) is CellType  # the holder of one variable of a closure
+        is_cell = issubclass(type(value), _HOLDERS_OF_VARIABLES)
         is_object = kind in (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER) and not is_cell
         # A global, a class attribute, or a variable in the closure of a function in a variable.
         is_variable_of_code = (
