@@ -338,6 +338,8 @@ class Logs:
             floor = 0 if path in self._to_write_anew else self.tallies.own_from(path, found.st_size)
             size = before_set_up = self._size_without_set_up(path, found.st_size, floor)
             later = [entry.offset for entry in self._earlier[path] if entry.section > section]
+            if length is not None and length.is_open and not repeats_steps:
+                later.append(length.size)  # no entry marks where the training's rows end
             offsets = list(later)
             if repeats_steps:
                 offsets += self._repeated_from(path, length, section, step, is_early=is_early)

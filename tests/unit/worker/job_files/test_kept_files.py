@@ -609,6 +609,17 @@ def test_a_kill_within_the_write_of_a_row_leaves_it_once(job, monkeypatch, is_wr
     assert files() == {"rows": b"1\n2\n3\n4\n"}
 
 
+def test_an_open_log_gets_its_rows_from_after_a_finished_training_once(job):
+    for launch, first in (("first", 0), ("second", 2)):
+        with job.start(launch=launch), open("rows", "a") as log:
+            job.train(first)
+            for step in job.steps(2):
+                print(step, file=log)
+            job.finish()
+            print("score", file=log)
+    assert files() == {"rows": b"1\n2\nscore\n"}
+
+
 def test_an_uncounted_row_in_an_output_folder_is_not_written_twice(job):
     with job.start():
         os.mkdir("out")
