@@ -77,6 +77,7 @@ class Outputs:
         self.hidden: set[str] = set()
         self.listed_folders: set[str] = set()
         self._last_section: dict[str, int] = {}
+        self._earlier_writes = {(one.path, one.section) for one in history.entries(Output)}
         self._inherited: set[str] = set()
         """What the trainings of a different command have written."""
         self._of_other_launches: set[str] = set()
@@ -200,6 +201,10 @@ class Outputs:
             parent in self.earlier and self.earlier[parent].section > section
             for parent in parents(path)
         )
+
+    def is_from(self, path: str, section: int) -> bool:
+        """Return True if an earlier start has written this path, or a folder above it, there."""
+        return any((one, section) in self._earlier_writes for one in (path, *parents(path)))
 
     def rewritten_by_training(self) -> set[str]:
         """Return the outputs of the first set-up that later code has written too."""

@@ -79,7 +79,7 @@ class JobFiles:
         self.rewritten: set[str] = set()
         self._announced: set[tuple[str, int]] = set()
         """Each path and section for which the launcher has heard of an overwrite."""
-        self.put_results_back: Callable[[], None] = lambda: None
+        self.put_results_back: Callable[..., None] = lambda *_: None
         process = record.process
         self.unfinished = UnfinishedWrites(
             process.shared or str(process.private / "writes"),
@@ -458,8 +458,18 @@ class JobFiles:
         """Show the real files, because the run is about to be restored."""
         self.outputs.hidden = set()
         if self.is_replaying:
-            self.put_results_back()
+            self.put_results_back(self._is_read_after_training)
         self.show_versions({})
+
+    def _is_read_after_training(self, path: str) -> bool:
+        """Return True if the set-up's version of a file must outlast the coming training.
+
+        Each fold's set-up may write `split.json`, which its evaluation reads. The newest version
+        comes back only at the last training that has begun.
+        """
+        training = self.record.section | 1
+        is_passed = training < self._last_section
+        return is_passed and os.path.lexists(path) and not self.outputs.is_from(path, training)
 
     def abandon_replay(self) -> None:
         """Give the results their names back. Call if the process exits in its set-up."""

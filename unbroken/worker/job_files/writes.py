@@ -291,10 +291,11 @@ class Writes:
         elif Action.KEEP_VERSION in action:
             files.announce_overwrite(path, in_place=in_place, had_old_version=had_old_version)
 
-    def _put_results_back(self) -> None:
+    def _put_results_back(self, stays: Callable[[str], bool] = lambda _: False) -> None:
         """Give the results their names again. A set-up that was killed may have moved some too."""
         for path in self._moved_aside | self._files.outputs.rewritten_by_training():
-            move_result_back(path)
+            if not stays(path):
+                move_result_back(path)
         self._files.rewritten.clear()
 
     def _note_for_undo(self, path: str, new_name: str = "") -> None:

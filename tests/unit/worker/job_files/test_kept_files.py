@@ -235,6 +235,36 @@ def test_the_code_after_a_finished_training_sees_that_trainings_files(job, any_s
     assert not named(job)
 
 
+@pytest.mark.parametrize("how", [{}, {"launch": "second"}], ids=str)
+def test_the_code_after_a_finished_training_sees_what_its_own_set_up_has_written(
+    job, how, monkeypatch
+):
+    def find_after_long_set_up(files, skipped, since_s=0.0):
+        found = find(files, skipped, since_s)
+        return {path: found[path] for path in found if not (since_s and path.endswith("split"))}
+
+    find = keeper.KnownFiles.find
+    monkeypatch.setattr(keeper.KnownFiles, "find", find_after_long_set_up)
+
+    def run(firsts, last, **how):
+        with job.start(**how):
+            for fold, first in enumerate(firsts):
+                Path("split").write_bytes(b"of fold %d" % fold)
+                Path("best").write_bytes(b"untrained")
+                job.train(first)
+                for _ in job.steps(last if fold == 2 else 2):
+                    Path("best").write_bytes(b", trained %d" % fold)
+                if job.step == 2:
+                    job.finish()
+                    seen.append(Path("split").read_bytes() + Path("best").read_bytes())
+
+    seen = []
+    run((0, 0, 0), 1)
+    run((2, 2, 1), 2, **how)
+    assert seen == [b"of fold %d, trained %d" % (fold, fold) for fold in (0, 1, 0, 1, 2)]
+    assert files() == {"split": b"of fold 2", "best": b", trained 2"} and not named(job)
+
+
 def test_a_version_that_could_not_be_kept_stops_the_job_before_it_is_used(job, large, monkeypatch):
     monkeypatch.setattr(keeper, "spare_bytes", lambda _: 0)
     folds(job, (0, 0), 1, use=USES["copy"])
