@@ -63,9 +63,7 @@ def shortened(line):
         return name(value, "path-") if isinstance(value, str) and "/" in value else value
 
     launch = shorten("", json.loads(line))
-    launch["first"] = {
-        key: launch["first"][key] for key in ("is_shell_script", "replaces_signalled")
-    }
+    launch["first"] = {key: launch["first"][key] for key in ("is_shell_script", "leaves_on_signal")}
     launch["facts"] = {key: value for key, value in launch["facts"].items() if key != "verdict"}
     return json.dumps(launch, separators=(",", ":"))
 

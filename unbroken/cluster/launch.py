@@ -151,7 +151,7 @@ def _links(command: Command, scratch: str, say: Callable[[str], None]) -> Worker
     how, *argv = command.program
     state = State(
         is_shell_script=how == "--exec" and is_shell_script(argv),
-        replaces_signalled=command.replaces_signalled,
+        leaves_on_signal=command.leaves_on_signal,
     )
     links = WorkerLinks(
         os.path.join(scratch, "launch"), state, keeps_survivors=_keeps_survivors(command, say)

@@ -27,6 +27,18 @@ ENGINES = Path(sys.prefix, "engines")
 TORCHRUN = ["torchrun", "--nproc-per-node", "3", TRAINER, "out"]
 IMPORT_ONCE = {"UNBROKEN_PRELOAD": "torch,transformers.trainer"}
 """For tests of the launcher inside a command, in which each rank's imports would take most time."""
+ENDLESS_LOOP = """
+import torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in range(10**9):
+    optimizer.zero_grad()
+    model(torch.ones(2)).square().sum().backward()
+    optimizer.step()
+    if step == 3:
+        print("step 3", flush=True)
+"""
 
 
 def weights(job):
@@ -287,6 +299,29 @@ def test_the_launchers_inside_the_commands_of_three_nodes_die_in_turn(tmp_path, 
         for job in jobs:
             job.process.kill()
     assert weights(jobs[0]) == reference and len(jobs[0].steps()) <= 12 + 2 * 2
+
+
+def test_a_signal_to_one_nodes_command_stops_the_job_on_all_nodes(tmp_path):
+    (tmp_path / "train.py").write_text(ENDLESS_LOOP)
+    torchrun = ["torchrun", "--nnodes=3", "--master-addr=127.0.0.1"]
+    torchrun.append(f"--master-port={reserve_port()}")
+    jobs = [
+        Job(tmp_path, [*torchrun, f"--node-rank={n}", "train.py"], attach=[], name=f"node{n}")
+        for n in range(3)
+    ]
+    try:
+        jobs[0].wait_for(lambda: "step 3" in jobs[0].output, "step 3")
+        jobs[1].process.terminate()
+        wait_until(
+            lambda: jobs[0].process.poll() is not None or "restarting" in jobs[0].errors,
+            "node 0 reacts",
+            240,
+        )
+        assert "restarting" not in jobs[0].errors
+        assert [job.finish(143).outcome["restarts"] for job in jobs] == [0, 0, 0]
+    finally:
+        for job in jobs:
+            job.process.kill()
 
 
 def test_a_replacement_for_the_endpoints_node_finds_the_leader_in_the_folder(tmp_path):

@@ -340,7 +340,7 @@ def _verdict(state: State) -> Verdict | None:
     is_own_end = bool(state.given_up or is_aborted) and not has_died
     if is_own_end or not command.has_launcher:
         return Verdict(script_code=code) if end.is_final else Verdict(failure=failure)
-    has_left = state.replaces_signalled and any(one.is_stopped for one in command.outcomes[-1:])
+    has_left = state.leaves_on_signal and any(one.is_stopped for one in command.outcomes[-1:])
     if state.is_stopping or not (has_died or has_left):
         return Verdict(script_code=code, is_delegated=True)
     return Verdict(failure=failure or 1, remark=LAUNCHER_DIED if has_died else LAUNCHER_LEFT)

@@ -230,7 +230,8 @@ class State(Struct, frozen=True, kw_only=True):
 
     Attributes:
         is_shell_script: The command is a shell script. All before its programs is preparation.
-        replaces_signalled: A signal to some workers alone restarts them, and does not end the job.
+        leaves_on_signal: A signal to the launcher inside the command ends only this node's part in
+            the job, so that launcher is started again. Otherwise it has stopped the whole job.
         attempt: The number of the leader's round.
         pause: Why the workers are signalled in order to start them again, or "".
         stops: The signals after which workers have stopped, by attempt.
@@ -241,7 +242,7 @@ class State(Struct, frozen=True, kw_only=True):
     """
 
     is_shell_script: bool = False
-    replaces_signalled: bool = False
+    leaves_on_signal: bool = False
     attempt: int = 0
     runs: Runs = Runs()
     command: Command = Command()
