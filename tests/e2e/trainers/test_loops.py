@@ -249,10 +249,17 @@ def test_a_loop_that_stays_unprotected_is_told_so_and_keeps_its_checkpoint(tmp_p
 
 
 @pytest.mark.warm
-def test_state_that_first_changes_on_one_rank_before_the_last_snapshot_is_saved(tmp_path):
+@pytest.mark.parametrize(
+    "last_step",
+    [{}, {"UNBROKEN_SNAPSHOT_EVERY": "6 steps"}, {"UNBROKEN_LOSE_AT_MOST": "6 steps"}],
+    ids=["as it comes", "has a memory snapshot", "has a checkpoint"],
+)
+def test_state_that_first_changes_on_one_rank_before_the_last_snapshot_is_saved(
+    tmp_path, last_step
+):
     def run():
         flags = ["--loops", "--nproc-per-node", 3]
-        env = {"UNBROKEN_LOSE_AT_MOST": None}
+        env = {"UNBROKEN_LOSE_AT_MOST": None} | last_step
         return Job(tmp_path, [LOOPS / "average_on_rank_0.py"], attach=flags, env=env).finish()
 
     first = run()

@@ -72,6 +72,13 @@ class Level:
     has_inner: bool = False
 
     @property
+    def is_about_to_end(self) -> bool:
+        """Whether this is a loop over a `range` without a further item, and without an `else`."""
+        if self.cursor is None or self.first is None or self.site.node.orelse:
+            return False
+        return self.first + self.cursor.count * self.step == self.stop
+
+    @property
     def live_at_head(self) -> Names:
         """The variables that are live (may still be read) between two iterations."""
         return self.site.source.liveness(self.site.scope).at_head(self.site.node)

@@ -412,6 +412,8 @@ class LoopRun(Adapter):
             return False
         if self._pending_resume is not None:
             self._continue_resume(self._pending_resume, level)
+        elif level is self._levels[0] and level.is_about_to_end:
+            return True  # `_finish` takes the last boundary, which compares the ranks first
         # A step ends here only if it has made an update since this loop was entered.
         elif (
             self._updates.count() > max(self._updates.at_step_end, level.updates_before)

@@ -506,6 +506,8 @@ class OwnLoop:
         SystemExit(0).
         """
         if self._phase is not StepPhase.RECORDED:
+            if last:  # the end came unannounced, and `close` takes the snapshot
+                self.state.before_boundary(last=True)
             return
         is_idle = not last and (
             self.session.checkpointer.requested is None or self.reports.is_held_back

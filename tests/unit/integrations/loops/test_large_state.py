@@ -211,6 +211,21 @@ def test_a_container_that_is_slow_to_search_is_searched_at_first_and_at_a_stop(
     assert script.attached() == expected and script.num_updates < 15 and not script.findings()
 
 
+@pytest.mark.parametrize("epochs", ["if True", "for epoch in range(1)"], ids=["flat", "nested"])
+def test_the_last_checkpoint_has_a_write_that_the_samples_have_missed(tmp_path, epochs):
+    text = f"""
+        table = torch.zeros(10_000_000)
+        {epochs}:
+            for step in range(14):
+                table.data[1_234_567] += step == 13
+                update(torch.randn(4, 8))
+        result = float(table[1_234_567])
+    """
+    script = Script(tmp_path, text)
+    assert script.attached() == script.plain()
+    assert script.plain() == script.attached() and not script.num_updates
+
+
 def test_a_resume_with_unsearched_state_is_not_verified(tmp_path, monkeypatch):
     monkeypatch.setattr(deep_watch.DeepWatch, "is_affordable", lambda *_: False)
     script = Script(tmp_path, KINDS["records"][0] + LOOP.format(write="", read="len(rows)"))
