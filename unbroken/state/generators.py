@@ -7,6 +7,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -96,10 +97,29 @@ def _make_torch(state: dict[str, Any]) -> torch.Generator:
     return generator
 
 
+class _RandomPart:
+    """The state that an instance of a subclass has from `random.Random`, without its attributes."""
+
+    def __init__(self, generator: random.Random) -> None:
+        self.getstate = partial(random.Random.getstate, generator)
+        self.setstate = partial(random.Random.setstate, generator)
+
+
+def inner_generator(value: Any) -> Any:
+    """Return an instance of `KINDS` that shares the state of a NumPy bit generator, or of a
+    subclass of `random.Random`. Return None for any other value.
+    """
+    cls = type(value)
+    if issubclass(cls, np.random.BitGenerator):
+        return np.random.Generator(value)
+    return _RandomPart(value) if issubclass(cls, random.Random) else None
+
+
+_RANDOM = Kind("random.Random", _take_random, _make_random, _put_random, lambda _, state: True)
+
 KINDS: dict[type, Kind] = {
-    random.Random: Kind(
-        "random.Random", _take_random, _make_random, _put_random, lambda generator, state: True
-    ),
+    random.Random: _RANDOM,
+    _RandomPart: _RANDOM,
     np.random.Generator: Kind(
         "np.random.Generator",
         _take_numpy,

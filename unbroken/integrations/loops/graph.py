@@ -40,6 +40,7 @@ from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.sizes import LargeVariables
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
+from unbroken.training.own_loops.held.tags import tags_of
 
 _SAVED_BY_OTHERS = (nn.Module, Optimizer, torch.amp.GradScaler, lr_scheduler.LRScheduler)
 """The walk names objects of these classes but does not enter them. Other code saves their state."""
@@ -314,6 +315,8 @@ class LoopGraph(ObjectGraph):
                 else None
             )
         names = self._iterator_names.get(id(value)) or self._attribute_names(cls)
+        if issubclass(cls, DataLoader) and origins.is_library_class(cls):
+            names = (*_LOADER_ATTRIBUTES, *tags_of(value))
         attributes = entries.read(value)
         if attributes is None or names == ():
             return None

@@ -28,6 +28,7 @@ from unbroken.state.discovery import entries, library_data, origins
 from unbroken.state.discovery.audit import Audit
 from unbroken.state.discovery.clocks import Timers
 from unbroken.state.discovery.kinds import Kind, kind_of, kind_of_class
+from unbroken.state.generators import inner_generator
 from unbroken.state.packing import SCALARS
 from unbroken.state.write_watch import WriteWatch, can_watch
 
@@ -177,9 +178,15 @@ class ObjectGraph:
         elif kind in (Kind.SEQUENCE, Kind.TUPLE):
             self._visit_items(path, value)
         elif kind not in (Kind.TENSOR, Kind.ARRAY):
+            self.add_inner_generator(path, value)
             for name, part in self.links(value):
                 self.add(f"{path}.{name}", part, path)
             self._visit_entries(path, value)
+
+    def add_inner_generator(self, path: str, value: Any) -> None:
+        """Add the random state of an object that has it outside its attributes."""
+        if (generator := inner_generator(value)) is not None:
+            self.add(f"{path}.state", generator, path)
 
     def entries_of(self, value: Any) -> dict[Any, Any] | None:
         """Return a copy of those entries of an object that may be state, or None if it is not

@@ -86,7 +86,7 @@ class AssignmentTracker:
             if state_of(value) != self._initial_states.get(path)
         ]
         found += [
-            Assignment(path, key, f"{path[1:]}.{key}", value)
+            Assignment(path, key, f"{path.removeprefix(':')}.{key}", value)
             for path, key, value in self._tags.changed()
         ]
         for path, optimizer in graph.optimizers.items():

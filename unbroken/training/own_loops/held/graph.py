@@ -26,7 +26,7 @@ from __future__ import annotations
 import functools
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 from types import CellType, FunctionType, ModuleType
@@ -127,10 +127,10 @@ class HeldGraph(ObjectGraph):
         owners: The `Owner` of each path.
         tensors: By path, the tensors and NumPy arrays, which training may write in place.
         optimizers: By path, the optimizers that are not in `parts`.
-        with_gradients: The optimized parameters outside the models, by the path of their gradient.
+        with_gradients: The trained tensors outside the models, by the path of their gradient.
             The Hugging Face Trainer clears only the model's gradients, so these gradients add up
             from step to step, and are state.
-        taggable: The trained parameters and torch's optimizers, by path. See `tags`.
+        taggable: The parameters, plain tensors and torch's optimizers, by path. See `tags`.
         registries: The paths of the dicts `_parameters`, `_buffers` and `_modules` of untrained
             modules.
         layer_registries: The paths of the dicts `_modules` of trained modules.
@@ -236,10 +236,15 @@ class HeldGraph(ObjectGraph):
             and not issubclass(type(value), LRScheduler)
         }
         self.owners |= dict.fromkeys(self.taggable, Owner(":tags", is_in_model=True))
+        self.taggable |= {
+            path: value
+            for path, value in self.tensors.items()
+            if type(value) in (torch.Tensor, nn.Parameter)
+        }
         for path, value in self.taggable.items():
             for name, tag in tags_of(value).items() if vars(value) else ():
                 if kind_of(tag) is not Kind.CODE:
-                    self.add(f"{path[1:]}.{name}", tag)
+                    self.add(f"{path.removeprefix(':')}.{name}", tag)
         self.walk()
 
     # -- looking up --------------------------------------------------------------------------------
@@ -411,6 +416,8 @@ class HeldGraph(ObjectGraph):
         super().forget(path)
         self.tensors.pop(path, None)
         self.optimizers.pop(path, None)
+        self.taggable.pop(path, None)
+        self.with_gradients.pop(f"{path} gradient", None)
 
     # -- objects -----------------------------------------------------------------------------------
 
@@ -429,7 +436,7 @@ class HeldGraph(ObjectGraph):
             case Kind.DATA | Kind.FILE:
                 pass
             case Kind.OBJECT if not self._may_hold_state(value):
-                pass
+                self.add_inner_generator(path, value)
             case _:
                 super().visit(path, value)
 
@@ -528,6 +535,29 @@ class HeldGraph(ObjectGraph):
         for path, parameter in parameters.items():
             if self.path_of(parameter) in self.tensors:
                 self.with_gradients[f"{path} gradient"] = parameter
+
+    def watch_manual_gradients(self, written: Container[str]) -> bool:
+        """Add to `with_gradients` the tensors that have a gradient, and no optimizer to clear it.
+
+        A module's parameter counts only once it is `written`. A network that merely computes a loss
+        collects gradients too, unless it is frozen, and nothing reads those.
+
+        Returns True if there is a new one.
+        """
+        watched = set(map(id, self.with_gradients.values()))
+        found = {
+            path: value
+            for path, value in self.tensors.items()
+            if type(value) is torch.Tensor or (type(value) is nn.Parameter and path in written)
+            if value.is_leaf and value.grad is not None and id(value) not in watched
+        }
+        self.watch_gradients(found)
+        return bool(found)
+
+    def watch_saved_gradients(self, paths: Iterable[str]) -> None:
+        """Add to `with_gradients` those of a snapshot's paths that name a tensor's gradient."""
+        names = (path.removesuffix(" gradient") for path in paths if path.endswith(" gradient"))
+        self.watch_gradients({name: self.tensors[name] for name in names if name in self.tensors})
 
     def _add_counting_objects(self, objects: Mapping[str, Any]) -> None:
         """Search the library objects that have an integer counter and only plain data.

@@ -265,6 +265,8 @@ class HeldState:
         selection.update(are_saved_elsewhere)
         self._script_tensors.written |= optimized.keys()
         self._script_tensors.find_written(graph, is_thorough=self._is_thorough)
+        if graph.watch_manual_gradients(self._script_tensors.written):
+            selection.update(are_saved_elsewhere)
         written_paths = (path for path in graph.tensors if path in self._script_tensors.written)
         written = {
             path: local
@@ -375,6 +377,7 @@ class HeldState:
         self._must_settle = False
         selection = self._ensure_selection()
         selection.graph.watch_gradients(self.outside_models.read())
+        selection.graph.watch_saved_gradients(change.path for change in self._record.changes)
         if overwritten := self._overwritten_since_restore(selection.graph):
             self.mismatch.append(messages.overwritten(overwritten))
         restorer = RecordRestorer(

@@ -1,4 +1,4 @@
-"""Find the *tags* that training sets: a script's own attributes on a parameter or an optimizer.
+"""Find the *tags* that training sets: a script's own attributes on a tensor or an optimizer.
 
     parameter.org = parameter.data.clone()    a binary network keeps its real weights there
     optimizer.num_skipped += 1
@@ -38,9 +38,9 @@ class Tags:
         if not self._contents.are_unchanged():
             self._contents, self._now = entries.Contents(self._attributes), self._read()
         for (path, name), value in self._now.items():
-            if (path, name) not in self._first or not entries.is_same(
-                self._first[path, name], value
-            ):
+            is_new = (path, name) not in self._first
+            is_assigned = is_new or not entries.is_same(self._first[path, name], value)
+            if is_assigned and path in self._objects:  # the graph may have forgotten a tensor
                 yield path, name, value
 
     def _read(self) -> dict[tuple[str, str], Any]:

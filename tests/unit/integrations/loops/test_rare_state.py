@@ -1,0 +1,66 @@
+"""State that a script keeps in an unusual place is restored."""
+
+import pytest
+
+from tests.rigs.scripts_in_process import Script
+
+# The value is read only after the loop, so that no repeated step can show its loss.
+LOOP = """
+for step, batch in enumerate(loader):
+    {write}
+    update(batch)
+result = repr({read})
+"""
+LOADER = "loader = DataLoader(torch.randn(48, 8), 4)\n"
+
+# The set-up, a write, and a read.
+KINDS = {
+    "a subclass of Random": (
+        "class Dice(random.Random):\n    num_thrown = 0\ndice = Dice(0)",
+        "dice.random(); dice.num_thrown += 1",
+        "(dice.random(), dice.num_thrown)",
+    ),
+    "a bit generator": ("bits = np.random.PCG64(0)", "bits.random_raw()", "bits.random_raw()"),
+    "a bit generator in the model": (
+        "model.bits = np.random.Philox(0)",
+        "np.random.Generator(model.bits).random()",
+        "model.bits.random_raw()",
+    ),
+    "a gradient without an optimizer": (
+        "scale = torch.ones(2, requires_grad=True)",
+        "(scale * step).sum().backward()",
+        "scale.grad",
+    ),
+    "a gradient of a module that is updated by hand": (
+        "probe = torch.nn.Linear(8, 1)",
+        "probe(batch).sum().backward(); probe.weight.data -= probe.weight.grad / 100",
+        "probe.weight.tolist()",
+    ),
+    "an attribute of a tensor": (
+        "table = torch.ones(2); table.num_uses = 0",
+        "table.num_uses += 1",
+        "table.num_uses",
+    ),
+    "a new attribute of a tensor": (
+        "table = torch.ones(2)",
+        "table.seen = [*getattr(table, 'seen', ()), step]",
+        "table.seen",
+    ),
+    "an attribute of a loader": ("loader.num_uses = 0", "loader.num_uses += 1", "loader.num_uses"),
+    "a new attribute of a loader": (
+        "",
+        "loader.seen = getattr(loader, 'seen', 0) + 1",
+        "loader.seen",
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_it_is_restored(tmp_path, kind):
+    setup, write, read = KINDS[kind]
+    script = Script(tmp_path, LOADER + setup + LOOP.format(write=write, read=read))
+    expected = script.plain()
+    assert script.attached(fail_after=5) is None
+    assert script.attached(fail_after=5) is None
+    assert script.attached() == expected
+    assert not script.findings()
