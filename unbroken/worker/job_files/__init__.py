@@ -51,6 +51,7 @@ In a worker:
     logs, tallies    text logs, and who has written which of their bytes
     undo             takes back the changes of the lost steps
     repeats          lets repeated code remove or create a path once more
+    recreated        removes again what a repeated set-up has written, and a step had removed
     unfinished       takes back a write that a failure has interrupted
     background       saves that outlive their step
     temporary        repeats the names from `tempfile`, and keeps what the training writes there

@@ -163,6 +163,10 @@ class Outputs:
         first = self.earlier.get(path) or self._own.get(path)
         return self.is_own(path) if first is None else not first.existed
 
+    def is_from_set_up(self, path: str) -> bool:
+        """Return True if this process has last written the path outside a training."""
+        return path in self._own and not is_training(self._own[path].section)
+
     def is_new_folder(self, path: str) -> bool:
         """Return True if this process has created the folder."""
         return path in self._own and self._own[path].is_folder

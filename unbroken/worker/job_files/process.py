@@ -34,6 +34,7 @@ from unbroken.worker.job_files.logs import Length, Logs
 from unbroken.worker.job_files.outputs import Outputs
 from unbroken.worker.job_files.own_saves import OwnSaves
 from unbroken.worker.job_files.phase import ProcessFacts, phase_of
+from unbroken.worker.job_files.recreated import Recreated
 from unbroken.worker.job_files.repeats import Repeats
 from unbroken.worker.job_files.side_effects import StandbyGuard
 from unbroken.worker.job_files.temporary import TemporaryFiles
@@ -102,6 +103,7 @@ class JobFiles:
             storage, history, is_changed=record.differs, named=self._named_paths()
         )
         self.repeats = Repeats(storage, history, self.outputs)
+        self.recreated = Recreated(history, self.outputs)
         self.logs = Logs(storage, history, is_replaying=self.is_replaying)
         self.undo = Undo(storage, history, self.outputs.is_created, self._is_exempt_from_undo)
         self._hide_later_outputs()
@@ -488,6 +490,8 @@ class JobFiles:
         if self.record.has_outputs:
             self.background.watch()
             self.outputs.note_open(lambda: open_for_writing([os.getpid()]), self.record.section)
+        if not (self.record.is_other_training or self.record.differs):  # that may keep more
+            self.recreated.begin_training(self.record.section)
         self.undo.reads.clear()
         self.unfinished.end_all()
         if self.record.section > self._last_section:  # the interrupted code has run again
@@ -512,6 +516,8 @@ class JobFiles:
         """Return what a snapshot holds of the job's logs, other files and temporary files."""
         section, step = self.record.moment
         self.unfinished.end_all()
+        if step > self._last_lost_step and not self.is_replaying:
+            self.recreated.remove_again()
         was_undone = bool(self.undo.unavailable)
         saved = self.undo.saved(step, lambda: int(unix_time(SystemClock()) * 1e9))
         if was_undone:
@@ -582,6 +588,8 @@ class JobFiles:
         record = self.record
         if not is_training(record.section):
             return
+        if self.is_finished:
+            self.recreated.remove_again()
         record.closed(is_finished=self.is_finished)
         self.locks.is_cut_short = not self.is_finished
         self.background.stop_watching()

@@ -55,11 +55,16 @@ class Repeats:
         return is_older and not self._outputs.is_own(path)
 
     def removed(self, path: str, moment: Moment) -> None:
-        """Record a removal, or the source of a rename. The job's own outputs need no entry."""
-        if path not in self._has_removed and len(self._has_removed) < MAX_OUTPUTS:
+        """Record a removal, or the source of a rename.
+
+        The job's own output needs an entry only if a step removes what a set-up has written.
+        """
+        is_new = path not in self._has_removed and len(self._has_removed) < MAX_OUTPUTS
+        if is_new:
             self._has_removed.add(path)
-            if not self._outputs.is_own(path):
-                self._storage.add(Removed(path, *moment))
+        is_of_set_up = is_training(moment.section) and self._outputs.is_from_set_up(path)
+        if is_of_set_up or (is_new and not self._outputs.is_own(path)):
+            self._storage.add(Removed(path, *moment))
 
     def was_removed(self, path: str, moment: Moment) -> bool:
         """Return True if this missing path would be there, had the job not failed."""

@@ -318,6 +318,8 @@ class Writes:
         )
         if was_hidden:
             self._files.show_to_other_ranks(path)
+        elif not existed:
+            self._files.recreated.created(path)
         if is_folder and not self._record.section and is_of_kind(path, Kind.OF_ONE_LAUNCH):
             self._record.share_set_up()
 

@@ -105,7 +105,9 @@ class Output(_Entry, frozen=True):
 
 
 class Removed(_Entry, frozen=True):
-    """The job has removed or renamed a path that is not among its outputs."""
+    """The job has removed or renamed a path that is not among its outputs, or a step has removed
+    one that a set-up had written.
+    """
 
     path: str
     section: int = field(name="phase")

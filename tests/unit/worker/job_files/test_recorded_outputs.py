@@ -1,6 +1,7 @@
 """A restart's set-up decides as the first one did, and leaves the files of an uninterrupted job."""
 
 import glob
+import io
 import itertools
 import os
 import shutil
@@ -215,6 +216,45 @@ def test_the_log_of_two_trainings_is_cut_only_in_the_second(job):
                     print(step, file=file)
                 job.record.call(job.files.closed)
     assert files()["rows"].split() == list("a123b123")
+
+
+@pytest.mark.parametrize("firsts", [(1, 0), (3, 0), (4, 1), (4, 3), (4, 4)])
+@pytest.mark.parametrize("name", ["initial{}", "initial{}/weights", "initial"])
+def test_what_a_training_has_removed_stays_removed_after_its_set_up_is_repeated(job, name, firsts):
+    def run(firsts, lasts):
+        with job.start():
+            for fold, (first, last) in enumerate(zip(firsts, lasts, strict=False)):
+                path = Path(name.format(fold))
+                path.parent.mkdir(exist_ok=True)
+                path.write_text("untrained")
+                Path(f"kept{fold}").write_text("kept")
+                job.train(first)
+                assert path.exists()  # a restart may have to read its data again
+                for step in job.steps(last):
+                    if step == 2:
+                        shutil.rmtree(path.parent) if path.parent.name else path.unlink()
+                if last == 4:
+                    job.finish()
+
+    run((0, 0), firsts if firsts[0] == 4 else firsts[:1])
+    run(firsts, (4, 4))
+    assert sorted(os.listdir()) == ["kept0", "kept1"]
+
+
+def test_a_removed_file_that_native_code_writes_again_is_kept(job):
+    for first, last in ((0, 4), (4, 6)):
+        with job.start():
+            Path("best").write_text("untrained")
+            job.train(first)
+            for now in job.steps(last):
+                if now == 2:
+                    os.remove("best")
+                if now == 5:
+                    with io.FileIO("best", "w") as file:  # no hook sees it
+                        file.write(b"trained")
+            if last == 6:
+                job.finish()
+    assert files() == {"best": "trained"}
 
 
 def test_the_best_model_survives_a_set_up_that_saves_the_initial_one_and_is_killed(job):
