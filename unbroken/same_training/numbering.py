@@ -61,6 +61,9 @@ class Program:
 
     Attributes:
         description: Empty for the command itself.
+        parent: The placeholder of the program that has started it.
+        has_trained: Since its last start, it or a program below it has ended a training or has
+            begun a task.
         choices: The runs of its trainings, in order. They outlive its restarts.
         foreseen: The existing runs that it was told when it asked ahead for its first training.
         records: The index of each of its launch records, by name (`Numbering.index_of_record`).
@@ -70,6 +73,8 @@ class Program:
     """
 
     description: Description = field(default_factory=Description)
+    parent: int = 0
+    has_trained: bool = False
     choices: list[Choice] = field(default_factory=list)
     foreseen: set[int] = field(default_factory=set)
     records: dict[str, int] = field(default_factory=dict)
@@ -120,6 +125,7 @@ class Numbering:
             self._taken = set()
         self.program(placeholder).num_ended = 0
         self.program(placeholder).trainer = 0
+        self.program(placeholder).has_trained = False
         self._taken -= self.program(placeholder).tasks.keys()
         self.program(placeholder).tasks = {}
 
@@ -139,6 +145,14 @@ class Numbering:
         if index >= program.num_ended:
             program.num_ended = index + 1
             program.trainer = 0
+        self._note_training(placeholder)
+
+    def _note_training(self, placeholder: int) -> None:
+        seen = set()  # the command is its own parent
+        while placeholder not in seen:
+            seen.add(placeholder)
+            self.program(placeholder).has_trained = True
+            placeholder = self.program(placeholder).parent
 
     def choose(self, placeholder: int, index: int, *, takes: bool, by_order: bool) -> Choice:
         """Return the run of the program's training number `index`. All ranks get the same.
@@ -194,6 +208,7 @@ class Numbering:
         number = min(equal or unnamed, default=self._unused())
         self._taken.add(number)
         program.tasks[number] = words
+        self._note_training(placeholder)
         return number
 
     def words_of(self, placeholder: int, number: int) -> Words:

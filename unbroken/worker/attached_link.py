@@ -84,6 +84,10 @@ class TrainingEnded(_Request, frozen=True):
     index: int
 
 
+class Delegating(_Request, frozen=True):
+    """Asks if this start of the program, or a program that it has started, has had a training."""
+
+
 class Repeating(_Request, frozen=True):
     """A process is about to run the set-up of a run that may exist.
 
@@ -178,7 +182,7 @@ class Disowning(_Request, frozen=True):
     path: str
 
 
-AboutTraining = Starting | Recording | Training | TrainingEnded
+AboutTraining = Starting | Recording | Training | TrainingEnded | Delegating
 AboutFiles = (
     Repeating
     | RunOpened
@@ -202,6 +206,7 @@ class Answer(Struct, kw_only=True):
         is_guess: No run had this program's arguments, so `number` is the launcher's guess.
         repeats_set_up: The program has run its set-up with the launch record of another run.
         is_finished: The run was at its end already.
+        has_trained: The answer to `Delegating`.
         versions: The copies to read in place of some files.
         joined: Open files that have got their old bytes back. Writes must continue at their end.
         refusal: Why the job must stop, or "".
@@ -213,6 +218,7 @@ class Answer(Struct, kw_only=True):
     is_guess: bool = False
     repeats_set_up: bool = False
     is_finished: bool = False
+    has_trained: bool = False
     versions: dict[str, str] = {}
     joined: list[str] = []
     refusal: str = ""

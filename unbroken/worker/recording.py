@@ -36,7 +36,7 @@ from unbroken.core.scheduler.scheduler_job import is_requeued
 from unbroken.worker.attach.import_hooks import is_multiprocessing_interpreter
 from unbroken.worker.attach.placeholder import is_training_program
 from unbroken.worker.attach.trainings import has_run, has_trained, nearest_training, next_directory
-from unbroken.worker.attached_link import Recording, ask, own_placeholder
+from unbroken.worker.attached_link import Delegating, Recording, ask, own_placeholder
 from unbroken.worker.job_files.check import watch_files
 from unbroken.worker.job_files.current import end, install, job_files
 from unbroken.worker.job_files.own_checkpoints import must_resume
@@ -206,7 +206,6 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
     )
     if first_program == program:
         arguments = _without_additions(arguments, first_arguments)
-    num_trained = _num_trained(link)
     exists = ("://" in directory or os.path.isdir(directory)) and has_run(directory)
     # Below a shell, the unfinished run may be another program's.
     awaited = "" if own_placeholder() and not has_launcher_rank and not exists else launch.awaited
@@ -228,7 +227,7 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         slurm_job=environment("SLURM_JOB_ID"),
         is_requeued=is_requeued(),
         has_other_nodes=environment("GROUP_WORLD_SIZE", "1") != "1",
-        has_delegated=lambda: not has_trained() and _num_trained(link) > num_trained,
+        has_delegated=partial(_has_delegated, link, _num_trained(link)),
         is_training_program=is_training_program,
         sees_all_outputs=attachment is not None and _must_see_outputs(launch),
         shared=_shared_folder(command) if attachment is not None else "",
@@ -274,6 +273,13 @@ def _without_additions(arguments: list[str], parent_digests: Sequence[str]) -> l
     if by_digest.keys() >= set(parent_digests):
         return [by_digest[digest] for digest in parent_digests]
     return arguments
+
+
+def _has_delegated(link: str, num_trained_before: int) -> bool:
+    """In a parallel sweep, the training that has ended may be another program's."""
+    if has_trained() or _num_trained(link) <= num_trained_before:
+        return False
+    return not own_placeholder() or ask(link, Delegating()).has_trained
 
 
 def _num_trained(link: str) -> int:

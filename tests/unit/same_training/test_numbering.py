@@ -14,7 +14,14 @@ from tests.rigs.refusals import lifted
 from unbroken.cluster.attached.events import Ending
 from unbroken.core.errors import Fenced
 from unbroken.same_training.settings import LaunchSettings, add_launch
-from unbroken.worker.attached_link import Recording, RunOpened, Starting, Training
+from unbroken.worker.attached_link import (
+    Delegating,
+    Recording,
+    RunOpened,
+    Starting,
+    Training,
+    TrainingEnded,
+)
 
 GOLDEN = ROOT / "tests/golden/launch_notes"
 PIDS = itertools.count(1 << 23)
@@ -377,3 +384,12 @@ def test_a_script_may_skip_only_a_program_that_has_ended(sweep, has_ended):
         with lifted(left_out):
             sweep.launch()
             assert not sweep.launcher.left_out(has_trained=False, has_opened=True)
+
+
+def test_a_training_counts_for_the_programs_above_it_and_not_for_those_beside_it(sweep):
+    driver, child, sibling = (next(PIDS) for _ in range(3))
+    for pid, parent in ((driver, 0), (child, driver), (sibling, 0)):
+        sweep.launcher.answer(pid, Starting([f"{pid}.py"], {}, placeholder=parent))
+    sweep.launcher.answer(child, TrainingEnded(0, placeholder=child))
+    answers = [sweep.launcher.answer(pid, Delegating(placeholder=pid)) for pid in (driver, sibling)]
+    assert [answer.has_trained for answer in answers] == [True, False]

@@ -213,12 +213,14 @@ class AttachedCommand:
             case messages.Starting():
                 stored = {word for note in self._runs.notes().values() for word in note.words}
                 description = describe(request.argv, request.variables, whole_environment(), stored)
-                numbering.programs[pid] = Program(description)
+                numbering.programs[pid] = Program(description, parent=placeholder)
                 self._preparations.started(description.key)
             case messages.Recording():
                 return Answer(index=numbering.index_of_record(placeholder, request.name))
             case messages.TrainingEnded():
                 numbering.ended(placeholder, request.index)
+            case messages.Delegating():
+                return Answer(has_trained=numbering.program(placeholder).has_trained)
             case messages.Training() if request.task:
                 self._launch_lock.take()
                 number = numbering.number_of_task(placeholder, request.task)
