@@ -148,3 +148,17 @@ class RecordedJob:
         self._last_steps[section] = max(step, self._last_steps.get(section, 0))
         self.record.call(self.files.background.reached, Boundary(self.step, is_late=True))
         self.snapshots[key], self.saved_files[key], _ = self.record.call(self.files.snapshot)
+
+
+def files(folder="."):
+    return {str(path): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def natively(job, action, *args):
+    """Stands for native code or a child process, which no hook sees."""
+    return job.record.call(action, *args)
+
+
+def append(path, text):
+    with open(path, "a") as file:
+        print(text, file=file)

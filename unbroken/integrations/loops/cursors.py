@@ -90,6 +90,21 @@ class BodyStandIn(NamedTuple):
     restore: Callable[[], None]
 
 
+class _NoSuchMethod(AttributeError, TypeError):
+    """`hasattr(iterator, "__len__")` expects the first error, and `len(iterator)` the second."""
+
+
+def _forwarded(name: str) -> property:
+    """Return a special method that a cursor has only if its iterator does."""
+
+    def method_of(cursor: Cursor) -> Any:
+        if not hasattr(cursor._iterator, name):
+            raise _NoSuchMethod(f"{type(cursor._iterator).__name__!r} object has no {name}")
+        return getattr(cursor._iterator, name)
+
+    return property(method_of)
+
+
 class Cursor:
     """Wraps an iterator of the script, counts its items, and can replay them after a restart.
 
@@ -157,8 +172,10 @@ class Cursor:
     def __iter__(self) -> Cursor:
         return self
 
-    def __len__(self) -> int:
-        return len(self._iterator)
+    __len__ = _forwarded("__len__")
+    __getitem__ = _forwarded("__getitem__")  # as of `array.flat`
+    __enter__ = _forwarded("__enter__")  # as of `os.scandir`
+    __exit__ = _forwarded("__exit__")
 
     def __bool__(self) -> bool:
         """True, as for any iterator. Without this method, Python would call `__len__`."""

@@ -22,7 +22,7 @@ from unbroken.integrations.loops.sites import last_name
 _OUTPUT_FUNCTIONS = ("print", "write", "info", "warning")
 
 
-class Ending:
+class LoopEnd:
     """How the outermost loop has ended. Create it when the loop is entered, before a restore."""
 
     def __init__(self, root: Level) -> None:

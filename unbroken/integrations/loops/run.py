@@ -54,7 +54,7 @@ from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.losses import StepLoss
-from unbroken.integrations.loops.more_epochs import Ending
+from unbroken.integrations.loops.more_epochs import LoopEnd
 from unbroken.integrations.loops.resplit import (
     convert_position,
     loaders_in_use,
@@ -137,7 +137,7 @@ class LoopRun(Adapter):
         self._updates = LoopUpdates(trained)
         self._skipper = StepSkipper(trained, self._updates.stepped)
         self._variables = LoopVariables(graph, trained, self._levels)
-        self._ending = Ending(root)
+        self._ending = LoopEnd(root)
         self._loss = StepLoss()
         self._lost_position: Finding | None = None
 

@@ -46,6 +46,21 @@ KINDS = {
         "table.seen = [*getattr(table, 'seen', ()), step]",
         "table.seen",
     ),
+    "an iterator that can be indexed": (
+        "cells = np.arange(100).flat",
+        "next(cells) + cells[3]",
+        "next(cells)",
+    ),
+    "an iterator that is a context manager": (
+        "cells = np.nditer(np.arange(100))\ndef close():\n    with cells: return next(cells)",
+        "next(cells)",
+        "close()",
+    ),
+    "an iterator that is asked for its length": (
+        "cells = (n for n in range(100))",
+        "next(cells); hasattr(cells, '__len__') and len(cells)",
+        "(next(cells), hasattr(cells, '__getitem__'), len(list(cells)))",
+    ),
     "an attribute of a loader": ("loader.num_uses = 0", "loader.num_uses += 1", "loader.num_uses"),
     "a new attribute of a loader": (
         "",
