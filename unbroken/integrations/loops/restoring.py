@@ -413,7 +413,7 @@ class Restorer(InitialEntriesDecoder):
 
 def _is_data(cls: Any) -> bool:
     """Return True for a collection or a closure. A new client or pipe may do as well as the old."""
-    is_collection = hasattr(cls, "__len__") and hasattr(cls, "__getitem__")
+    is_collection = hasattr(cls, "__len__") and hasattr(cls, "__getitem__") and cls is not Cursor
     return is_collection or cls in (FunctionType, partial)
 
 
