@@ -129,3 +129,12 @@ habit(
     """,
     finish='Path(out, "squashed.txt").write_text(str(squashed))',
 )
+habit(
+    "state",
+    "asks_an_iterator_for_its_length",
+    5,
+    needs="epochs",
+    build="extra_steps = (number for number in range(10**4))",
+    updated='len(extra_steps) if hasattr(extra_steps, "__len__") else next(extra_steps)',
+    after='Path(out, "extra_steps.txt").write_text(str(next(extra_steps)))',
+)

@@ -197,3 +197,24 @@ habit(
     """,
     model="model.append(Carry())",
 )
+habit(
+    "state",
+    "updates_a_tensor_by_hand",
+    5,
+    needs="epochs",
+    build="""
+    class Dice(__import__("random").Random):
+        pass
+
+    multiplier, own_dice = torch.zeros(1, requires_grad=True), Dice(seed)
+    multiplier.num_uses = 0
+    """,
+    updated="""
+    (multiplier - own_dice.random()).square().sum().backward()
+    multiplier.num_uses += 1
+    if multiplier.num_uses % 3 == 0:
+        multiplier.data -= 0.1 * multiplier.grad
+        multiplier.grad = None
+    """,
+    after='Path(out, "multiplier.txt").write_text(str(multiplier.item()))',
+)

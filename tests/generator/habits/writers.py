@@ -234,6 +234,14 @@ habit(
 )
 habit(
     "writes",
+    "rotates_its_initial_checkpoint",
+    30,
+    needs="rotates_by_name",
+    setup='torch.save(model.state_dict(), f"{out}/initial.pt")',
+    epoch='if epoch == 0:\n    os.remove(f"{out}/initial.pt")',
+)
+habit(
+    "writes",
     "saves_at_epoch_start",
     5,
     "siren",
