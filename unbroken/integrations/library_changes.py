@@ -72,7 +72,13 @@ def fits_libraries(
         _require_names(objects, adapter)
         prepare()
     except MissingNames as error:
-        _go_on_unprotected(folder(), error, (options or {}).get("if_unprotected"))
+        if has_run(folder()):
+            raise Refused(
+                f"{folder()} holds a run that cannot be resumed, because {error}. Install the "
+                "versions that it was trained with, or a newer unbroken"
+            ) from error
+        wish = (options or {}).get("if_unprotected")
+        go_on_unprotected(folder(), str(error), _remedy(error), wish)
         return False
     return True
 
@@ -82,7 +88,7 @@ def require_libraries(objects: Iterable[object]) -> None:
     try:
         _require_names(objects, "")
     except MissingNames as error:
-        raise _refusal(error) from error
+        raise _refusal(str(error), _remedy(error)) from error
 
 
 def warn_of_old_libraries(objects: Iterable[object]) -> None:
@@ -135,25 +141,26 @@ def _lack_of(names: Iterable[str], message: str) -> MissingNames:
     return error
 
 
-def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) -> None:
+def go_on_unprotected(directory: str, cause: str, remedy: str, wish: str | None = None) -> None:
+    """Warn, and train without a run. Call on all ranks.
+
+    Raises:
+        Refused: The folder holds a run, the script relies on our saves, or `wish` or the option
+            `if_unprotected` is "stop".
+    """
     # This import is slow, and each process that imports a trainer imports this file too.
     from unbroken.training.config import Options, configure
 
-    if has_run(directory):
-        raise Refused(
-            f"{directory} holds a run that cannot be resumed, because {error}. Install the "
-            "versions that it was trained with, or a newer unbroken"
-        ) from error
     wish = wish or configure(None, None, Options()).if_unprotected
-    if wish == "stop" or not may_train_plain(directory):
-        raise _refusal(error) from error
-    train_without_run(directory, str(error))
+    if wish == "stop" or has_run(directory) or not may_train_plain(directory):
+        raise _refusal(cause, remedy)
+    train_without_run(directory, cause)
     if process_rank() == 0:
-        logger.warning(f"the job trains without snapshots, because {error}. {_remedy(error)}.")
+        logger.warning(f"the job trains without snapshots, because {cause}. {remedy}.")
 
 
-def _refusal(error: MissingNames) -> Refused:
-    return Refused(f"the job cannot be protected, because {error}. {_remedy(error)}")
+def _refusal(cause: str, remedy: str) -> Refused:
+    return Refused(f"the job cannot be protected, because {cause}. {remedy}")
 
 
 def _remedy(error: MissingNames) -> str:

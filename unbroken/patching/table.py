@@ -631,7 +631,7 @@ UNEVEN_INPUTS = Declaration(
     Feature.RUN,
     "torch.distributed.algorithms.Join.{__enter__,__exit__}",
     "Leave out our collectives while a rank waits in `Join`.",
-    FROM_TRAINING,
+    ALWAYS,
     is_permanent=True,
 )
 
@@ -639,7 +639,7 @@ JOINED_RANKS = Declaration(
     Feature.RUN,
     "torch.distributed.algorithms.Join.notify_join_context",
     "Inside a `Join` block, read how many ranks still have data.",
-    FROM_TRAINING,
+    ALWAYS,
 )
 
 FETCHES = Declaration(

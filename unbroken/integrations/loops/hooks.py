@@ -188,6 +188,14 @@ def patch_data_loader(module: ModuleType) -> None:
     Patch(declared.EARLY_LOADERS, module.DataLoader, __iter__=early_iter)
 
 
+def patch_join(module: ModuleType) -> None:
+    """Patch `Join` as torch is imported, because its block may begin before the training loop."""
+    if (attachment := attachment_in_force()) is not None and attachment.loops:
+        from unbroken.training.own_loops.joins import wrap_join
+
+        wrap_join()
+
+
 class _LoopContext:
     """The context manager around one execution of a training loop.
 

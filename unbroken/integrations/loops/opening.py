@@ -15,7 +15,11 @@ import torch
 from torch.optim import Optimizer
 
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.integrations.library_changes import fits_libraries, warn_of_old_libraries
+from unbroken.integrations.library_changes import (
+    fits_libraries,
+    go_on_unprotected,
+    warn_of_old_libraries,
+)
 from unbroken.integrations.loops import frames, megatron_core, project
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.indirect_loops import (
@@ -33,6 +37,7 @@ from unbroken.integrations.loops.trained_objects import TrainedObjects
 from unbroken.integrations.loops.upgrade import has_run_of_one_epoch, megatron_classes_for
 from unbroken.state.discovery.selected import Variables
 from unbroken.training.config import Options, configure
+from unbroken.training.own_loops.joins import Block, open_blocks
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.trainings import has_run, nearest_training, training
@@ -83,6 +88,10 @@ def open_run(
     # training loops inside this one get a run each.
     if not trained.models or SIDE_LOOPS.lacks_ranks(site, trained):
         return None
+    if open_blocks and not _is_last_statement(site, open_blocks[-1]):
+        cause = f"the loop at {site.place} is not the last statement of its `Join` block"
+        go_on_unprotected(directory, cause, "Put the `with` statement directly around the loop")
+        return None
     keep_tracking()
     with contextlib.ExitStack() as exits:
         name = f"the loop at {site.place}"
@@ -102,6 +111,19 @@ def open_run(
             loop = run.own_loop
             run.exits.callback(lambda: SIDE_LOOPS.note_run(site, loop.completed))
     return run
+
+
+def _is_last_statement(site: Site, block: Block) -> bool:
+    """Return True if no code follows the loop inside the block.
+
+    The last snapshot is taken where the ranks meet again, at the end of the block. A restart would
+    run such code a second time, on the state that it has changed already.
+    """
+    return block.path == site.source.path and any(
+        node.lineno <= block.line < site.node.lineno and node.body[-1] is site.node
+        for node in ast.walk(site.scope)
+        if isinstance(node, ast.With)
+    )
 
 
 def _find_objects(

@@ -420,6 +420,10 @@ class LoopRun(Adapter):
             and not self._updates.is_paused
         ):
             self._finish_step(level.live_at_head)
+        elif self.loop_phase is LoopPhase.BETWEEN_STEPS:
+            self._live_names = (
+                level.live_at_head
+            )  # the end of a `Join` block leaves a boundary open
         if self._pending_resume is None:
             self._begin_step()
             while self.skips_step and self._skip_step(level):
@@ -513,6 +517,12 @@ class LoopRun(Adapter):
 
     def end(self, error: BaseException | None) -> None:
         """Leave the outermost loop, and close the run. `error` is the exception that ends it."""
+        # Inside `Join`, other ranks may have more batches. All meet at the end of its block.
+        if error is None and self.own_loop.joins.defer(lambda: self.end(None)):
+            if self._updates.count() > self._updates.at_step_end:
+                self._finish_step(self._levels[0].live_after)
+            self.cancel_step()
+            return
         # A pause may leave by `sys.exit`, whose `SystemExit` is no `Exception`.
         if self._updates.is_paused and not isinstance(error, Exception):
             self.pause(self._updates.paused_by)
@@ -529,6 +539,12 @@ class LoopRun(Adapter):
         if (trial := trial_in_force()) is not None:
             trial.note_end()
             raise SystemExit(0)
+
+    def cancel_step(self) -> None:
+        """Take back `_begin_step`, which also runs when a loop's items have run out."""
+        super().cancel_step()
+        if self.loop_phase is LoopPhase.BETWEEN_STEPS:
+            self.own_loop.cancel_computing()
 
     def _fail(self, error: BaseException) -> None:
         """Close the run without saving, because the error may have come in the middle of a step."""

@@ -10,10 +10,11 @@ different steps.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from torch.distributed.algorithms.join import Join
@@ -22,6 +23,18 @@ from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 
 _watchers: WeakSet[JoinWatcher] = WeakSet()
+
+
+class Block(NamedTuple):
+    """An enabled `Join`, and the file and line of its `with` statement."""
+
+    join: Join
+    path: str
+    line: int
+
+
+open_blocks: list[Block] = []
+"""The blocks that this process is inside, if they have begun after `wrap_join`."""
 
 
 class JoinWatcher:
@@ -44,9 +57,11 @@ class JoinWatcher:
         self._num_ranks = 0
 
     def start(self) -> None:
-        """Watch the blocks that begin from now on."""
-        _wrap_join()
+        """Watch the present block, if there is one, and those that begin from now on."""
+        wrap_join()
         _watchers.add(self)
+        if open_blocks:
+            self._enter(open_blocks[-1].join)
 
     def stop(self) -> None:
         """Stop watching. Idempotent."""
@@ -84,7 +99,8 @@ class JoinWatcher:
 
 
 @cache
-def _wrap_join() -> None:
+def wrap_join() -> None:
+    """Begin to notice the blocks. Idempotent."""
     kind: Any = Join
     in_block = ExitStack()
     enter = kind.__enter__
@@ -99,7 +115,9 @@ def _wrap_join() -> None:
         return work
 
     def enter_block(join: Any) -> Any:
-        if join._enable and _watchers:
+        if join._enable:
+            caller = sys._getframe(1)
+            open_blocks.append(Block(join, caller.f_code.co_filename, caller.f_lineno))
             in_block.enter_context(
                 Patch(
                     declared.JOINED_RANKS, kind, notify_join_context=staticmethod(notify_and_keep)
@@ -120,7 +138,8 @@ def _wrap_join() -> None:
             error = raised
             raise
         finally:
-            if join._enable:
+            if open_blocks and open_blocks[-1].join is join:
+                open_blocks.pop()
                 in_block.close()
             # With throw_on_early_termination, all ranks leave with this error. After any other, the
             # peers may be anywhere.

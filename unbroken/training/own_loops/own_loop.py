@@ -376,6 +376,10 @@ class OwnLoop:
             self._first_results.computing(step, digest)
         failpoint("step.forward")
 
+    def cancel_computing(self) -> None:
+        """Take back `computing`, for a driver that calls it before it knows that there is data."""
+        self._has_computed = False
+
     @guarded
     def unit(self, digest: str | PendingDigest, samples: int, loss: Any = None) -> None:
         """Record a micro-batch after its backward pass.

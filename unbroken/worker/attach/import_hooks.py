@@ -32,6 +32,7 @@ PATCHES = {
     "verl.single_controller.ray.base": "unbroken.integrations.verl:patch_resources",
     "torch.optim.optimizer": "unbroken.integrations.without_trainer:patch_optimizer",
     "torch.utils.data.dataloader": "unbroken.integrations.loops.hooks:patch_data_loader",
+    "torch.distributed.algorithms.join": "unbroken.integrations.loops.hooks:patch_join",
     "torch.autograd": "unbroken.integrations.without_trainer:patch_autograd",
     "keras.src.optimizers.base_optimizer": "unbroken.integrations.without_trainer:patch_keras",
     "torch.serialization": "unbroken.worker.job_files.own_checkpoints:patch_torch_save",
