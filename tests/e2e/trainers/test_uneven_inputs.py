@@ -1,4 +1,4 @@
-"""An attached loop with PyTorch's `Join` ends in the plain command's bits."""
+"""An attached loop whose ranks make different numbers of steps ends in the plain bits."""
 
 import pytest
 
@@ -36,3 +36,16 @@ def test_a_loop_that_other_code_follows_in_the_block_runs_as_the_plain_command(t
     job = Job(tmp_path / "job", command("around a call"), attach=[]).finish()
     assert loop_results(job) == expected
     assert job.errors.count("is not the last statement of its `Join` block") == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "more", "kills"),
+    [("independent", 2, ""), ("federated", 1, "step:13:2"), ("federated", 0, "step:7:1")],
+)
+def test_ranks_with_their_own_steps_finish_as_in_the_plain_command(tmp_path, kind, more, kills):
+    words = ["torchrun", "--nproc-per-node", 3, LOOPS / "local_steps.py", kind, more]
+    expected = loop_results(Job(tmp_path / "plain", words).finish())
+    job = Job(tmp_path / "job", words, attach=[], kills=kills).finish()
+    assert loop_results(job) == expected and job.outcome["restarts"] == bool(kills)
+    assert ("different numbers of steps" in job.errors) == bool(more)
+    assert ("Resumed from step" in job.errors) == bool(kills)

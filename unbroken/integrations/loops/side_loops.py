@@ -18,10 +18,9 @@ from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.ports import SystemClock
 from unbroken.integrations.loops.indirect_loops import inner_sites
-from unbroken.integrations.loops.sites import SOURCES, Site, reached_by
+from unbroken.integrations.loops.lockstep import REDUCTIONS, calls_any, reduces_each_step
+from unbroken.integrations.loops.sites import Site
 from unbroken.integrations.loops.trained_objects import TrainedObjects
-from unbroken.state import sharded
-from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
 from unbroken.worker.attach.unprotected import skip_training
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.standby.parking import wait_for_promotion
@@ -36,7 +35,6 @@ Steps are counted, and not seconds, so that all ranks and all starts agree.
 ARRIVAL_S = 20.0
 """How long a rank waits for the others at a loop that shows no sign of needing them."""
 
-_COLLECTIVES = ("all_reduce", "all_gather", "reduce_scatter")
 _POLL_S = 0.02
 
 
@@ -62,7 +60,9 @@ class SideLoops:
 
     def lacks_ranks(self, site: Site, trained: TrainedObjects) -> bool:
         """Return True, on each rank that has entered this loop, if another rank does not."""
-        if not dist.is_initialized() or dist.get_world_size() == 1 or _needs_ranks(site, trained):
+        if not dist.is_initialized() or dist.get_world_size() == 1:
+            return False
+        if reduces_each_step(trained) or calls_any(site, REDUCTIONS):
             return False
         if site not in self._known and not self._all_arrive(site):
             self._known.update([site, *inner_sites(site, {})])
@@ -80,16 +80,6 @@ class SideLoops:
         while not is_last and not store.check([key]) and clock.monotonic() < end_s:
             clock.sleep(_POLL_S)
         return store.compare_set(key, "", "all" if is_last else "some") == b"all"
-
-
-def _needs_ranks(site: Site, trained: TrainedObjects) -> bool:
-    """Return True if the loop's own steps would wait for the other ranks."""
-    models = trained.models
-    is_sharded = sharded.is_sharded(models) or sharded.fsdp1_handles(models)
-    if trained.engines or trained.megatron or ddp_wrappers(models) or is_sharded:
-        return True
-    names = (name for one in reached_by(site.summary, SOURCES.values()) for name in one.names)
-    return any(name.lstrip(".").startswith(_COLLECTIVES) for name in names)
 
 
 SIDE_LOOPS = SideLoops()

@@ -65,7 +65,12 @@ class Safeguard(OptionalPart):
             return self.is_off or has_turned_off(self._session.exchange)
         return is_own_fault(error)
 
-    def _leave(self, reason: str) -> None:
+    def turn_off_on_all_ranks(self, reason: str, remedy: str) -> None:
+        """Turn off without an error, for a cause that all ranks have just learnt together."""
+        self.is_off = True
+        self._leave(reason, remedy)
+
+    def _leave(self, reason: str, remedy: str = REMEDY) -> None:
         session, context = self._session, self._session.context
         is_first = post_notice(session.exchange)
         steps = [
@@ -79,7 +84,7 @@ class Safeguard(OptionalPart):
         if is_first and not must_stop:
             steps.append(
                 lambda: session.checkpointer.protection.reject(
-                    session.counters.step + 1, reason, REMEDY
+                    session.counters.step + 1, reason, remedy
                 )
             )
         for step in steps:
