@@ -423,9 +423,8 @@ class LoopRun(Adapter):
         ):
             self._finish_step(level.live_at_head)
         elif self.loop_phase is LoopPhase.BETWEEN_STEPS:
-            self._live_names = (
-                level.live_at_head
-            )  # the end of a `Join` block leaves a boundary open
+            # The end of a `Join` block leaves its boundary to this iteration.
+            self._live_names = level.live_at_head
         if self._pending_resume is None:
             self._begin_step()
             while self.skips_step and self._skip_step(level):

@@ -510,7 +510,8 @@ class OwnLoop:
         SystemExit(0).
         """
         if self._phase is not StepPhase.RECORDED:
-            if last:  # the end came unannounced, and `close` takes the snapshot
+            # The end has come unannounced, so `close` takes the last snapshot.
+            if last and self._phase is StepPhase.AT_BOUNDARY and not self.state.is_thorough:
                 self.state.before_boundary(last=True)
             return
         is_idle = not last and (
