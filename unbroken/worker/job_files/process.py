@@ -541,6 +541,7 @@ class JobFiles:
         section, step = record.moment
         self.is_replaying = False
         self._last_lost_step = last_step
+        self.recreated.resume(section, step)
         self.after_replay.close()
         # After an orderly stop, the logs end at the snapshot. Later rows are somebody else's.
         was_stopped = history.is_new_launch and history.closing is not None

@@ -17,7 +17,7 @@ import os
 from unbroken.worker.job_files.classify import parents
 from unbroken.worker.job_files.outputs import MAX_OUTPUTS, Outputs
 from unbroken.worker.job_files.versions import CLOCK_SKEW_S, status_of
-from unbroken.worker.record.entries import Output, Removed, Started, is_training
+from unbroken.worker.record.entries import Output, Removed, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.launch_record import Moment
 from unbroken.worker.record.storage import Storage
@@ -41,7 +41,7 @@ class Repeats:
         self._removed |= of_set_up
         self._thinned = {os.path.dirname(entry.path) for entry in of_set_up}
         """The folders from which the first set-up has removed or moved any of the user's files."""
-        self._began_s = min((entry.time_s for entry in history.entries(Started)), default=0.0)
+        self._began_s = history.began_s
 
     def is_spared_data(self, path: str) -> bool:
         """Return True for an older path that the first set-up has left, beside one that it took.
@@ -59,9 +59,10 @@ class Repeats:
 
         The job's own output needs an entry only if a step removes what a set-up has written.
         """
-        is_new = path not in self._has_removed and len(self._has_removed) < MAX_OUTPUTS
-        if is_new:
-            self._has_removed.add(path)
+        if len(self._has_removed) >= MAX_OUTPUTS:
+            return
+        is_new = path not in self._has_removed
+        self._has_removed.add(path)
         is_of_set_up = is_training(moment.section) and self._outputs.is_from_set_up(path)
         if is_of_set_up or (is_new and not self._outputs.is_own(path)):
             self._storage.add(Removed(path, *moment))

@@ -58,6 +58,11 @@ class History:
                 yield line.entry
 
     @property
+    def began_s(self) -> float:
+        """The Unix time of the first start, or 0."""
+        return min((started.time_s for started in self.entries(Started)), default=0.0)
+
+    @property
     def last_launch(self) -> str:
         """The newest launch that has opened the run, which may be this one, or ""."""
         openings = [line for line in self.lines if isinstance(line.entry, Opened)]

@@ -1,4 +1,4 @@
-"""A log has each row once, whoever else writes to it and wherever a kill falls."""
+"""A log has each row once, whoever else writes to it and whenever the job is killed."""
 
 import gzip
 import os

@@ -6,6 +6,7 @@ import itertools
 import os
 import shutil
 import threading
+import time
 from datetime import datetime
 from pathlib import Path
 
@@ -239,6 +240,34 @@ def test_what_a_training_has_removed_stays_removed_after_its_set_up_is_repeated(
     run((0, 0), firsts if firsts[0] == 4 else firsts[:1])
     run(firsts, (4, 4))
     assert sorted(os.listdir()) == ["kept0", "kept1"]
+
+
+def test_a_file_stays_if_only_a_lost_step_has_removed_it(job):
+    for first, last, removes in ((0, 4, True), (1, 6, False)):
+        with job.start():
+            Path("initial").write_text("untrained")
+            job.train(first)
+            for step in job.steps(last):
+                if step == 3 and removes:  # as a rotation by the clock does
+                    os.remove("initial")
+            if last == 6:
+                job.finish()
+    assert files() == {"initial": "untrained"}
+
+
+def test_a_rotation_by_age_does_not_take_a_repeated_save_for_the_newest(job):
+    for first, last in ((0, 3), (3, 4)):
+        with job.start():
+            Path("initial").write_text("untrained")
+            job.train(first)
+            for step in job.steps(last):
+                time.sleep(0.02)  # file times have the resolution of the kernel's tick
+                Path(f"step{step}").write_text("trained")
+                for old in sorted(os.listdir(), key=os.path.getmtime)[:-2]:
+                    os.remove(old)
+            if last == 4:
+                job.finish()
+    assert sorted(files()) == ["step3", "step4"]
 
 
 def test_a_removed_file_that_native_code_writes_again_is_kept(job):
