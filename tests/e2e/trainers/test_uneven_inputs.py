@@ -39,13 +39,22 @@ def test_a_loop_that_other_code_follows_in_the_block_runs_as_the_plain_command(t
 
 
 @pytest.mark.parametrize(
-    ("kind", "more", "kills"),
-    [("independent", 2, ""), ("federated", 1, "step:13:2"), ("federated", 0, "step:7:1")],
+    ("kind", "more", "kills", "is_protected"),
+    [
+        ("independent", 2, "", False),
+        ("federated", 1, "step:13:2", False),
+        ("federated", 0, "step:7:1", True),
+        ("sampled", 0, "", False),
+        ("in step", 1, "step:7:1", True),
+    ],
 )
-def test_ranks_with_their_own_steps_finish_as_in_the_plain_command(tmp_path, kind, more, kills):
+def test_ranks_with_their_own_steps_finish_as_in_the_plain_command(
+    tmp_path, kind, more, kills, is_protected
+):
     words = ["torchrun", "--nproc-per-node", 3, LOOPS / "local_steps.py", kind, more]
     expected = loop_results(Job(tmp_path / "plain", words).finish())
     job = Job(tmp_path / "job", words, attach=[], kills=kills).finish()
     assert loop_results(job) == expected and job.outcome["restarts"] == bool(kills)
-    assert ("different numbers of steps" in job.errors) == bool(more)
+    assert ("different numbers of steps" in job.errors) != is_protected
+    assert "bug in unbroken" not in job.errors
     assert ("Resumed from step" in job.errors) == bool(kills)

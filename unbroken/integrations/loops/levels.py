@@ -50,7 +50,6 @@ class Level:
         raised: The stop variables, such as `done`, that one of `Site.causes` has made true. Each
             maps to that condition if it is a pause, such as a time limit, and else to None.
         has_inner: Whether another training loop may run inside this one.
-        is_resumed: The snapshot that this process has restored was taken in this level.
     """
 
     site: Site
@@ -71,7 +70,6 @@ class Level:
     generator: Any = None
     raised: dict[str, ast.expr | None] = field(default_factory=dict)
     has_inner: bool = False
-    is_resumed: bool = False
 
     @property
     def is_about_to_end(self) -> bool:

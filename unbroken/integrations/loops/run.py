@@ -139,7 +139,7 @@ class LoopRun(Adapter):
         self._skipper = StepSkipper(trained, self._updates.stepped)
         self._variables = LoopVariables(graph, trained, self._levels)
         self._ending = LoopEnd(root)
-        self._lockstep = Lockstep(trained)
+        self._lockstep = Lockstep(trained, root.site)
         self._loss = StepLoss()
         self._lost_position: Finding | None = None
 
@@ -282,6 +282,7 @@ class LoopRun(Adapter):
             raise
         self.exits.callback(after_each_step(self._updates.stepped).remove)
         self.exits.callback(self._skipper.allow_updates)
+        self._lockstep.watch(self.own_loop, self.exits)
         return True
 
     @metered
@@ -514,9 +515,6 @@ class LoopRun(Adapter):
             LOADERS.active_cursors.remove(level.cursor)
         self._skipper.iterations_in_step = 0
         if self._pending_resume is None and not has_failed:
-            # Without a step, the loop may have been an evaluation on this rank alone.
-            if level.is_resumed or self._updates.count() > level.updates_before:
-                self._compare_ranks(level, is_leaving=True)
             self.boundary()  # only tells the watchdog that an evaluation may follow
 
     def end(self, error: BaseException | None) -> None:
@@ -622,7 +620,7 @@ class LoopRun(Adapter):
         A snapshot may follow, which saves the variables `live` of the innermost frame.
         """
         if not LOADERS.is_quiet:
-            self._compare_ranks(self._levels[-1], is_leaving=False)
+            self._compare_ranks(is_last=False)
         self._updates.at_step_end = self._updates.count()
         self._live_names = live
         self._skipper.end_step()
@@ -635,8 +633,8 @@ class LoopRun(Adapter):
             self.log({"learning_rate": self._updates.learning_rate})
 
     @guarded
-    def _compare_ranks(self, level: Level, *, is_leaving: bool) -> None:
-        self._lockstep.compare(self.own_loop, level.site, is_leaving=is_leaving)
+    def _compare_ranks(self, *, is_last: bool) -> None:
+        self._lockstep.compare(self.own_loop, is_last=is_last)
 
     @guarded
     def _step_digest(self, batches: str) -> PartedDigest:
@@ -674,7 +672,7 @@ class LoopRun(Adapter):
         self._is_finished = True
         if self._updates.count() > self._updates.at_step_end:
             self._finish_step(self._live_names)
-        self._compare_ranks(self._levels[0], is_leaving=True)
+        self._compare_ranks(is_last=True)
         self.boundary(last=True)
         self.close()
 
@@ -734,7 +732,6 @@ class LoopRun(Adapter):
         self._has_begun = True
         for level in self._levels:
             level.updates_before = self._updates.at_step_end
-            level.is_resumed = self.is_resumed
 
     def _restore_snapshot_variables(self) -> None:
         """Finish a resume, once the base class has undone the repeated code."""

@@ -18,8 +18,8 @@ from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.ports import SystemClock
 from unbroken.integrations.loops.indirect_loops import inner_sites
-from unbroken.integrations.loops.lockstep import REDUCTIONS, calls_any, reduces_each_step
-from unbroken.integrations.loops.sites import Site
+from unbroken.integrations.loops.lockstep import reduces_each_step
+from unbroken.integrations.loops.sites import SOURCES, Site, reached_by
 from unbroken.integrations.loops.trained_objects import TrainedObjects
 from unbroken.worker.attach.unprotected import skip_training
 from unbroken.worker.attach.wrapping import process_rank
@@ -36,6 +36,7 @@ ARRIVAL_S = 20.0
 """How long a rank waits for the others at a loop that shows no sign of needing them."""
 
 _POLL_S = 0.02
+_REDUCTIONS = ("all_reduce", "all_gather", "reduce_scatter")
 
 
 class SideLoops:
@@ -62,7 +63,7 @@ class SideLoops:
         """Return True, on each rank that has entered this loop, if another rank does not."""
         if not dist.is_initialized() or dist.get_world_size() == 1:
             return False
-        if reduces_each_step(trained) or calls_any(site, REDUCTIONS):
+        if reduces_each_step(trained) or _may_reduce(site):
             return False
         if site not in self._known and not self._all_arrive(site):
             self._known.update([site, *inner_sites(site, {})])
@@ -80,6 +81,12 @@ class SideLoops:
         while not is_last and not store.check([key]) and clock.monotonic() < end_s:
             clock.sleep(_POLL_S)
         return store.compare_set(key, "", "all" if is_last else "some") == b"all"
+
+
+def _may_reduce(site: Site) -> bool:
+    """Return True if the loop may call a collective that combines the ranks' tensors."""
+    names = (name for one in reached_by(site.summary, SOURCES.values()) for name in one.names)
+    return any(name.lstrip(".").startswith(_REDUCTIONS) for name in names)
 
 
 SIDE_LOOPS = SideLoops()

@@ -111,6 +111,7 @@ class Exchange:
     Attributes:
         store: With several ranks, a key-value store for messages outside collectives. Renewed with
             each connection.
+        num_begun: How many collectives this rank has begun.
         token: A random text that only the ranks know, because it has never been in the store.
     """
 
@@ -128,6 +129,7 @@ class Exchange:
         self._connection = Connection([])
         self.store: Any = None
         self.token = ""
+        self.num_begun = 0
         self._is_light = is_light
         self._device_bytes = 0
         self._interface: str | None = None  # for Gloo, beside an accelerator's backend
@@ -570,6 +572,7 @@ class Exchange:
         if not (groups := self._connection.groups):
             raise RuntimeError("the ranks are not connected")
         failpoint(name)
+        self.num_begun += 1
         for work in start(groups[-1] if aside else groups[0]):
             work.wait()
 

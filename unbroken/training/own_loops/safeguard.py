@@ -17,7 +17,12 @@ from unbroken.core.errors import GaveUp, StepLost
 from unbroken.core.interpreter.meter import METER, metered
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.training.collectives.exchange import ExchangeFailed
-from unbroken.training.collectives.turned_off import REMEDY, has_turned_off, post_notice
+from unbroken.training.collectives.turned_off import (
+    REMEDY,
+    has_turned_off,
+    post_notice,
+    posted_cause,
+)
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.session.session import Session
 from unbroken.worker.attach.trainings import has_trained, may_train_plain
@@ -73,6 +78,7 @@ class Safeguard(OptionalPart):
     def _leave(self, reason: str, remedy: str = REMEDY) -> None:
         session, context = self._session, self._session.context
         is_first = post_notice(session.exchange)
+        reason, remedy = posted_cause(session.exchange) or (reason, remedy)
         steps = [
             session.exchange.abandon,
             context.connections.watchdog.stop,

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import torch.distributed.algorithms.model_averaging.averagers
 from common import reach
 
 dist.init_process_group("gloo")
@@ -25,9 +26,21 @@ def update():
 if sys.argv[1] == "independent":
     for _ in range(12 + num_more):
         update()
+        torch.ones(1).broadcast_to(2)  # no collective, whatever its name
+elif sys.argv[1] == "in step":
+    average = torch.distributed.algorithms.model_averaging.averagers.PeriodicModelAverager(1)
+    num_steps = 0
+    while num_steps < 12:
+        for _ in range(4 + num_more):  # the epochs end at different steps
+            update()
+            average.average_parameters(model.parameters())
+            num_steps += 1
+            if num_steps == 12:
+                break
 else:
     for round_ in range(3):
-        for _ in range(4 + num_more * round_):
+        sits_out = sys.argv[1] == "sampled" and round_ == rank
+        for _ in range(0 if sits_out else 4 + num_more * round_):
             update()
         for parameter in model.parameters():
             dist.all_reduce(parameter.data.div_(3))
