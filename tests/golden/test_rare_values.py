@@ -1,4 +1,4 @@
-"""The stored forms of a combination of flags and of a sparse gradient."""
+"""The stored forms of a combination of flags, a sparse gradient and the process's settings."""
 
 import json
 import re
@@ -11,6 +11,7 @@ from unbroken.core.journal.records import Piece
 from unbroken.integrations.gradients import restore_gradients
 from unbroken.state.discovery import decoder
 from unbroken.state.rebuild import rebuild
+from unbroken.training.own_loops.held.record import decode_record
 
 GOLDEN = json.loads(Path(__file__).with_name("rare_values.json").read_text())
 
@@ -27,3 +28,9 @@ def test_a_sparse_gradient_keeps_the_order_of_its_terms():
     restore_gradients([torch.optim.SGD([weight])], saved)
     assert weight.grad._values().tolist() == [1, 2, 3]
     assert weight.grad.to_dense().tolist() == [2, 0, 4, 0]
+
+
+def test_the_settings_of_the_process():
+    record = decode_record(bytes.fromhex(GOLDEN["process_settings"]))
+    assert record.switches == {"cudnn_benchmark": True, "fp32_precision": "cuda.matmul=tf32"}
+    assert record.environment == {"STAGE": "late", "WARM_UP": None}

@@ -1,17 +1,17 @@
 """Describe the environment of a run: software versions, kernel settings, host and devices.
 
-None of this is restored. Versions, settings and variables are compared at a resume, because they
-can change the bits of a result (I13).
+Versions, settings and variables are compared at a resume, because they can change the bits of a
+result (I13). A setting that training itself has changed is restored instead.
 """
 
 from __future__ import annotations
 
-import functools
 import importlib.metadata
 import platform
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import cache, partial
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -51,6 +51,12 @@ _VARIABLES = (
 )
 
 _CUDA: Any = torch.backends.cuda
+_CUDA_MATMUL_FLAGS = (
+    "allow_fp16_reduced_precision_reduction",
+    "allow_bf16_reduced_precision_reduction",
+    "allow_fp16_accumulation",
+)
+_NEWER_PRECISION = "set by fp32_precision"
 
 
 def versions(device: torch.device) -> dict[str, str]:
@@ -102,6 +108,13 @@ def kernel_settings(device: torch.device) -> dict[str, Any]:
         "anomaly_mode": torch.is_anomaly_enabled(),
         "device_type": device.type,
     } | (_cuda_settings() if device.type == "cuda" else {})
+
+
+def set_kernel_settings(wanted: Mapping[str, Any]) -> None:
+    """Turn the `SWITCHES` to the values of an earlier `kernel_settings`."""
+    for name, turn in SWITCHES.items():
+        if name in wanted:
+            turn(wanted[name])
 
 
 def nondeterminism(device: torch.device, models: Iterable[torch.nn.Module] = ()) -> tuple[str, ...]:
@@ -198,7 +211,7 @@ def topology(rank: int, world_size: int, generation: int) -> dict[str, Any]:
 
 
 # Reading the metadata takes 2 ms, and the process keeps the version that it has imported.
-@functools.cache
+@cache
 def _version(package: str) -> str:
     try:
         return importlib.metadata.version(package)
@@ -230,7 +243,7 @@ def _matmul_precision() -> str:
     try:
         return torch.get_float32_matmul_precision()
     except RuntimeError:  # the script has used the newer API, which `_fp32_precision` reads
-        return "set by fp32_precision"
+        return _NEWER_PRECISION
 
 
 def _fp32_precision() -> str:
@@ -245,13 +258,8 @@ def _fp32_precision() -> str:
 
 
 def _cuda_settings() -> dict[str, Any]:
-    names = (
-        "allow_fp16_reduced_precision_reduction",
-        "allow_bf16_reduced_precision_reduction",
-        "allow_fp16_accumulation",
-    )
     # torch 2.6 lacks the last.
-    flags = {name: getattr(torch.backends.cuda.matmul, name, False) for name in names}
+    flags = {name: getattr(torch.backends.cuda.matmul, name, False) for name in _CUDA_MATMUL_FLAGS}
     return flags | {"cudnn_attention": _CUDA.cudnn_sdp_enabled()}
 
 
@@ -268,3 +276,46 @@ def _processor() -> str:
 
 def _flushes_denormals() -> bool:
     return bool((torch.tensor([1e-40], device="cpu") * 0.5 == 0).item())
+
+
+def _set_matmul_precision(precision: str) -> None:
+    if precision not in (_NEWER_PRECISION, _matmul_precision()):
+        torch.set_float32_matmul_precision(precision)
+
+
+def _set_fp32_precision(listed: str) -> None:
+    """Invert `_fp32_precision`, with the older API if that can do it.
+
+    Once the two APIs disagree, torch raises an error in a script that reads the older flag.
+    """
+    wanted = dict(word.split("=") for word in listed.split())
+    if listed != _fp32_precision() and wanted.get("cudnn.conv") == wanted.get("cudnn.rnn"):
+        torch.backends.cudnn.allow_tf32 = "cudnn.conv" in wanted
+    now = dict(word.split("=") for word in _fp32_precision().split())
+    for name in _FP32_OPERATORS:
+        if now.get(name) != wanted.get(name):
+            attrgetter(name)(torch.backends).fp32_precision = wanted.get(name, "none")
+
+
+SWITCHES: dict[str, Callable[[Any], object]] = {
+    "default_dtype": lambda name: torch.set_default_dtype(getattr(torch, name.split(".")[1])),
+    "deterministic_algorithms": lambda is_on: torch.use_deterministic_algorithms(
+        is_on, warn_only=torch.is_deterministic_algorithms_warn_only_enabled()
+    ),
+    "deterministic_warn_only": lambda is_on: torch.use_deterministic_algorithms(
+        torch.are_deterministic_algorithms_enabled(), warn_only=is_on
+    ),
+    "float32_matmul_precision": _set_matmul_precision,
+    "fp32_precision": _set_fp32_precision,
+    "flush_denormal": torch.set_flush_denormal,
+    "cudnn_enabled": partial(setattr, torch.backends.cudnn, "enabled"),
+    "cudnn_benchmark": partial(setattr, torch.backends.cudnn, "benchmark"),
+    "cudnn_deterministic": partial(setattr, torch.backends.cudnn, "deterministic"),
+    "mkldnn_enabled": partial(setattr, torch.backends.mkldnn, "enabled"),
+    "flash_attention": _CUDA.enable_flash_sdp,
+    "memory_efficient_attention": _CUDA.enable_mem_efficient_sdp,
+    "math_attention": _CUDA.enable_math_sdp,
+    "cudnn_attention": _CUDA.enable_cudnn_sdp,
+    **{name: partial(setattr, _CUDA.matmul, name) for name in _CUDA_MATMUL_FLAGS},
+}
+"""How to set those `kernel_settings` that a script may turn during training, in a safe order."""

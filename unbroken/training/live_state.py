@@ -43,6 +43,7 @@ class LiveState:
         self.done = Once()
         self.differences = Differences(state)
         self._sheet: dict[str, Any] = {}
+        self._first_kernels: dict[str, Any] = {}
         self._flattened: tuple[object, list[Item]] | None = None
 
     @unchanging()
@@ -83,8 +84,12 @@ class LiveState:
 
         Costs 20 us, plus 5 us per module.
         """
+        held = self.state.parts.held
+        # A restart compares before it restores, so it must find the set-up's values of these.
+        restored = held.saved_switches() if held else ()
+        first = {name: self._first_kernels.get(name) for name in restored}
         kernels, structure, naming = current = (
-            facts.kernel_settings(self.device),
+            facts.kernel_settings(self.device) | first,
             self.state.structure(),
             self.state.naming(),
         )
@@ -99,9 +104,10 @@ class LiveState:
         self, plan: Plan, exchange: Exchange, config: RunConfig, parallelism: dict[str, str]
     ) -> None:
         """Collect the metadata that `facts` returns during the generation of `plan`."""
+        self._first_kernels = facts.kernel_settings(self.device)
         environment = {
             "versions": facts.versions(self.device),
-            "kernels": facts.kernel_settings(self.device),
+            "kernels": self._first_kernels,
             "variables": facts.variables(),
         }
         topology = facts.topology(exchange.rank, exchange.world_size, plan.generation)

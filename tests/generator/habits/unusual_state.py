@@ -218,3 +218,18 @@ habit(
     """,
     after='Path(out, "multiplier.txt").write_text(str(multiplier.item()))',
 )
+habit(
+    "state",
+    "changes_process_settings",
+    5,
+    needs="epochs",
+    updated="""
+    if step == 2:
+        os.environ["WEIGHT_NOISE"] = "0.01"
+        torch.backends.cudnn.benchmark = True
+    """,
+    after="""
+    settings = os.getenv("WEIGHT_NOISE"), torch.backends.cudnn.benchmark
+    Path(out, "settings.txt").write_text(str(settings))
+    """,
+)

@@ -256,13 +256,16 @@ def test_a_file_stays_if_only_a_lost_step_has_removed_it(job):
 
 
 def test_a_rotation_by_age_does_not_take_a_repeated_save_for_the_newest(job):
+    def save(name):
+        Path(name).write_text("weights")
+        os.utime(name, ns=(time.time_ns(),) * 2)  # the kernel's clock for files is too coarse
+
     for first, last in ((0, 3), (3, 4)):
         with job.start():
-            Path("initial").write_text("untrained")
+            save("initial")
             job.train(first)
             for step in job.steps(last):
-                time.sleep(0.02)  # file times have the resolution of the kernel's tick
-                Path(f"step{step}").write_text("trained")
+                save(f"step{step}")
                 for old in sorted(os.listdir(), key=os.path.getmtime)[:-2]:
                     os.remove(old)
             if last == 4:

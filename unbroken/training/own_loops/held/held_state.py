@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import filterfalse
 from typing import Any
 from weakref import WeakValueDictionary
@@ -45,6 +45,7 @@ from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
 from unbroken.training.own_loops.held.model_changes import AddedHooks, ReplacedLayers
 from unbroken.training.own_loops.held.outside_models import OutsideModels
+from unbroken.training.own_loops.held.process_settings import ProcessSettings
 from unbroken.training.own_loops.held.record import Record, decode_record
 from unbroken.training.own_loops.held.restore import RecordRestorer
 from unbroken.training.own_loops.held.roots import Roots
@@ -146,6 +147,10 @@ class HeldState:
             return _has_first_model
         return _is_whole if self._record.lost_data else None
 
+    def saved_switches(self) -> Iterable[str]:
+        """Return the names of the kernel settings that a restart restores."""
+        return self._record.switches
+
     def first_layers(self) -> dict[str, str]:
         """Describe the layers that training has replaced, as a restarted script builds them."""
         return self._layers.first_descriptions()
@@ -198,6 +203,7 @@ class HeldState:
                 is_attached=nearest_training() is not None,
                 variables=self._variables,
             )
+            self._settings = ProcessSettings(self._device)
             self._selection.initial_entries.take_numbers_from(self._entries_before_hooks)
             if graph.loop is not None:
                 self._script_tensors.remember_new_variables(graph)
@@ -277,6 +283,7 @@ class HeldState:
         }
         self._stored.set_written(graph, written)
         locations = self._stored.add_assigned(selection)
+        self._settings.update()
         self._record = Record(
             changes=[one.change for one in selection.saved],
             written=list(written),
@@ -296,6 +303,8 @@ class HeldState:
                 for path, mode in self._first_modes.items()
                 if path in self._modules and self._modules[path].training != mode
             },
+            switches=self._settings.switches,
+            environment=self._settings.variables,
             has_container_attributes=bool(graph.container_attributes),
         )
         self._reporter.report(self._record.lost, self._stored.by_name)
@@ -396,6 +405,7 @@ class HeldState:
                 selection.graph, self._record.audited, self._variables.names, self._device
             )
         self._restore_flags(selection.graph)
+        self._settings.restore(self._record.switches, self._record.environment)
         lacking = self._lacking_model_changes()
         self._lacks_model_changes = bool(lacking)
         differing = [*restorer.differing, *audited.lost, *lacking]

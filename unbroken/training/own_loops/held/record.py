@@ -104,6 +104,8 @@ class Record(msgspec.Struct, omit_defaults=True):
         layers: By path, the class and options of the layers that training has replaced, or "" for
             a removed one. A restart that has other layers stops.
         modes: By path, the flag `training` of the modules beside the model, if it has changed.
+        switches, environment: The switches of torch and the environment variables that training
+            has changed. See `process_settings`.
         has_container_attributes: Whether the script has subclasses of dict, list, deque or set
             whose attributes were searched too. Older versions did not search those attributes.
         saved, copies: The first format's counterparts of `changes`, by path.
@@ -124,6 +126,8 @@ class Record(msgspec.Struct, omit_defaults=True):
     hooks: dict[str, int] = {}
     layers: dict[str, str] = {}
     modes: dict[str, bool] = {}
+    switches: dict[str, bool | str] = {}
+    environment: dict[str, str | None] = {}
     has_container_attributes: bool = False
     saved: dict[str, FirstFormatValue] = {}
     copies: dict[str, FirstFormatCopy] = {}
