@@ -737,12 +737,17 @@ class FittedLoop(Adapter):
                 self._progress.enter()
         save_and_exit(self, lambda: save_own_checkpoint(self.trainer), is_finished=is_finished)
 
-    def _training_ends(self) -> None:
-        # Under manual optimization, batches may follow the last update. They have changed
-        # statistics and generators, and so are the last step.
+    @guarded
+    def _end_last_step(self) -> None:
+        """Under manual optimization, batches may follow the last update. They have changed
+        statistics and generators, and so are the last step.
+        """
         self.cancel_step()
         if self.loop_phase is LoopPhase.IN_STEP:
             self.end_step()
+
+    def _training_ends(self) -> None:
+        self._end_last_step()
         self._save_if_leaving(is_finished=True)
         # Save before callbacks such as weight averaging change the weights. A restart runs them
         # again.

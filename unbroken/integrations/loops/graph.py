@@ -39,6 +39,7 @@ from unbroken.state.discovery.graph import MAX_ITEMS, MAX_OBJECTS, ObjectGraph, 
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.sizes import LargeVariables
+from unbroken.state.packing import SCALARS
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
 from unbroken.training.own_loops.held.tags import tags_of
 
@@ -315,8 +316,8 @@ class LoopGraph(ObjectGraph):
                 else None
             )
         names = self._iterator_names.get(id(value)) or self._attribute_names(cls)
-        if issubclass(cls, DataLoader) and origins.is_library_class(cls):
-            names = (*_LOADER_ATTRIBUTES, *tags_of(value))
+        if issubclass(cls, DataLoader):
+            names = (*_LOADER_ATTRIBUTES, *_script_attributes(value))
         attributes = entries.read(value)
         if attributes is None or names == ():
             return None
@@ -340,8 +341,6 @@ class LoopGraph(ObjectGraph):
 
     def _attribute_names(self, cls: Any) -> tuple[str, ...] | None:
         """Return the attributes that the walk follows in instances of a class, or None for all."""
-        if issubclass(cls, DataLoader):
-            return _LOADER_ATTRIBUTES
         if origins.is_open_class(cls) or self.is_from_project(cls):
             return None
         return tuple(
@@ -367,6 +366,20 @@ class LoopGraph(ObjectGraph):
         if holder is not None:
             entries.put(holder, key, cursor)
         return cursor
+
+
+def _script_attributes(loader: Any) -> list[str]:
+    """Return the attributes that the script keeps on a loader.
+
+    In a subclass, only scalars count that no method reassigns. The others may describe a pass, such
+    as a flag that its iterator exists, and come back with the loader's position.
+    """
+    cls: Any = type(loader)
+    if origins.is_library_class(cls):
+        return list(tags_of(loader))
+    of_methods = frozenset().union(*map(origins.reassigned_by, cls.__mro__))
+    tags = tags_of(loader).items()
+    return [name for name, tag in tags if type(tag) in SCALARS and name not in of_methods]
 
 
 def _is_logger(holder: Any) -> bool:

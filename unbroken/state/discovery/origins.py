@@ -179,15 +179,19 @@ def reassigned_by_model_library(kind: type) -> frozenset[str]:
 
     Qwen2-VL, for example, keeps `rope_deltas` from one forward pass for the next.
     """
+    bases = (base for base in kind.__mro__ if _package_of(base) in _MODEL_LIBRARIES)
+    return frozenset(name for base in bases for name in reassigned_by(base) if name[0] != "_")
+
+
+@functools.lru_cache(maxsize=4096)
+def reassigned_by(kind: type) -> frozenset[str]:
+    """Return the attributes that a class's own methods, other than `__init__`, assign."""
     methods = (
         member
-        for base in kind.__mro__
-        if _package_of(base) in _MODEL_LIBRARIES
-        for name, member in vars(base).items()
+        for name, member in vars(kind).items()
         if name != "__init__" and inspect.isfunction(member)
     )
-    assigned = itertools.chain.from_iterable(map(_assigned_by_function, methods))
-    return frozenset(name for name in assigned if not name.startswith("_"))
+    return frozenset().union(*map(_assigned_by_function, methods))
 
 
 @functools.lru_cache(maxsize=4096)

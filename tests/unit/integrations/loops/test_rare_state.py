@@ -62,6 +62,11 @@ KINDS = {
         "(next(cells), hasattr(cells, '__getitem__'), len(list(cells)))",
     ),
     "an attribute of a loader": ("loader.num_uses = 0", "loader.num_uses += 1", "loader.num_uses"),
+    "an attribute of a loader's subclass": (
+        "class Levels(DataLoader): pass\nloader = Levels(loader.dataset, 4); loader.level = 0",
+        "loader.level += 1",
+        "loader.level",
+    ),
     "a new attribute of a loader": (
         "",
         "loader.seen = getattr(loader, 'seen', 0) + 1",
