@@ -3,6 +3,9 @@
 `DatasetState` keeps an `AttributeHistory` for each object below a loader, and decides from it what
 a snapshot saves. For example, a dict that grows in `__getitem__` may be a cache that a restart
 fills again, whereas a list that the script shuffles between epochs must be saved.
+
+A *fetch* loads one batch. A *shard* is a value that fetches replace as a whole, such as the rows of
+the current file. A *summary* is a hash or a few items of a value (`summaries.py`).
 """
 
 from __future__ import annotations
@@ -59,10 +62,12 @@ class AttributeHistory:
         replaced: Those that were bound to another object. The script may still use the first one.
         unsavable: Those that have been too large, or no plain data.
         fetched: Those that a fetch has changed.
+        slots: The lists that began as `[None] * n`. They are unrelated to a snapshot's slots.
         growths: In how many fetches each container has grown.
         evicting: The containers from which a fetch has removed something.
         counters: The scalars that have changed in a fetch which replaced no other object.
-        no_keys: The scalars that a fetch has set to something that is no key of a dict beside them.
+        no_keys: The scalars that a fetch has set to a value that no dict of the object has as a
+            key. Such a scalar does not describe a cache, so it is saved even if the cache is not.
         independent: The containers that were saved beside a cache before the restart.
         files: For a container, some files of the fetches in which it has grown.
         no_caches: The large data that fetches change in place, and that is no cache.
@@ -180,7 +185,7 @@ class AttributeHistory:
     def note_fetch(
         self, before: Mapping[str, Mark], attributes: Mapping[str, Any]
     ) -> tuple[list[str], bool]:
-        """Record what a fetch has changed.
+        """Record what a fetch has changed. `before` is what `marks_of` returned before it.
 
         Returns:
             The scalars that it has changed, and whether it has replaced another object.
@@ -271,7 +276,10 @@ def _is_empty(value: Any) -> bool:
 
 
 def is_of_process(name: str, value: Any) -> bool:
-    """Return True for a time or a pid. Saving it would make two equal runs differ."""
+    """Return True for a pid, or a float that is a statistic by its name or a time by its value.
+
+    Saving it would make two equal runs differ.
+    """
     if type(value) is float:
         return bool(STATISTICS.search(name)) or abs(value - unix_time(SystemClock())) < _YEAR_S
     return type(value) is int and "pid" in name and value == os.getpid()

@@ -3,18 +3,22 @@
 Examples are a counter in `__getitem__`, and a plan that a callback shuffles after each epoch.
 Attributes that have never changed come from the script.
 
-Attributes that the script changes between fetches are saved independently. Those that fetches
-change may describe each other, so if one (left) cannot be saved, others (right) are left out too:
+A *fetch* loads one batch. A *shard* is a value that fetches replace as a whole, such as the rows of
+the current file. Attributes that the script changes between fetches are saved independently. Those
+that fetches change may describe each other, so one that cannot be saved takes others with it.
 
+    If this cannot be saved      these are left out too:
     a cache that only grows      what changes whenever it grows, such as the set of its keys
     a shard, a file, a buffer    all that fetches change, such as the number of the open shard
 
-The restarted script fills a cache again, and `CacheCheck` tests that it gets the same entries. The
-script also loads a shard again, with what changes only along with it. For every other attribute
-that is left out, a snapshot has a fingerprint, and a restart names the attributes that differ. The
-restart stops if no fetch can bring one back: large data or a transform that the script itself had
-changed, or a table whose entries change. If a worker's large data is left out, the restart loads
-the epoch again from its start (`lacks_data`).
+After a restart, this happens to an attribute that was left out:
+
+- The script fills a cache again, and `CacheCheck` tests that it gets the same entries.
+- The script loads a shard again, which also sets the attributes that change only along with it.
+- A DataLoader worker rebuilds its large data by loading the epoch from its start (`lacks_data`).
+- Any other attribute is compared with a saved fingerprint, and named if it differs. The restart
+  stops if no fetch can bring it back. That holds for a table whose entries change, and for large
+  data or a transform that the script itself had changed.
 
 A fetch that opens a handle may change a setting too, as in `Client(self.options.pop("type"))`. Each
 process does that once, so such a fingerprint is compared after the restart has opened its handle.
@@ -98,15 +102,17 @@ class Fetches(Enum):
 
 
 class _Outcome(Enum):
-    """What a snapshot does with a changed attribute. Of a `NAMED` one it keeps a fingerprint."""
+    """What a snapshot does with a changed attribute."""
 
     SAVED = auto()
     CACHE = auto()
+    """Fetches fill it again. The snapshot has the digests of a few entries."""
     LEFT = auto()
     """The next fetch makes it again."""
     REOPENED = auto()
     """The fetch that opens a handle changes it again, which the restart checks."""
     NAMED = auto()
+    """The snapshot has a fingerprint, and a restart names the attribute if it differs."""
 
 
 class Losses:
@@ -338,8 +344,9 @@ class DatasetState:
     def compare(self, saved: bytes, *, has_gone_on: bool = False) -> None:
         """Add to `losses` what differs from its fingerprint in a result of `read`.
 
-        If the script `has_gone_on` to the next epoch, the attributes that it has set since do not
-        count, and the others get the values that `write(is_early=True)` has held back.
+        `has_gone_on` says that the script has prepared the next epoch since the restore. What it
+        has set meanwhile is then no loss. The `_guards` that it has not set get their saved values,
+        which `write(is_early=True)` has held back.
         """
         stored = decode(saved) if saved else {}
         lost = []
@@ -403,7 +410,10 @@ class DatasetState:
         return cost_bytes(value, is_worker=self._is_worker) <= max_bytes
 
     def _encode(self, key: str, name: str, value: Any) -> bytes | None:
-        """Return None for an absent attribute, and for one that is `unsavable` from now on."""
+        """Encode an attribute, and add it to `unsavable` if it is too large or no plain data.
+
+        Returns None if it is absent or was not encoded.
+        """
         unsavable = self._histories[key].unsavable
         if value is ABSENT:
             return None
@@ -419,9 +429,10 @@ class DatasetState:
         return data
 
     def _is_fetched_state(self, key: str, name: str, value: Any) -> bool:
-        """Return True for large data that fetches change and a restart's would not bring back.
+        """Return True for large data that fetches change in place, and that is no cache.
 
-        Examples are a vocabulary and an array of visits. A stream is read again instead.
+        Examples are a vocabulary and an array of visits. They must be saved, because the fetches
+        after a restart would not bring them back. A stream is read again instead.
         """
         history = self._histories[key]
         if self._fetches is not Fetches.HERE or self._is_stream or name not in history.fetched:
@@ -450,6 +461,7 @@ class DatasetState:
 
     def _outcomes(self, changed: Collection[Name]) -> dict[Name, _Outcome]:
         """Decide which changed attributes are saved, by the rules in the module's docstring."""
+        # The obstacles are the left column of that table. With `only_grow`, all are caches.
         obstacles = [
             (self._histories[key], name)
             for key, name in changed
@@ -476,8 +488,10 @@ class DatasetState:
             elif name in history.unsavable or not only_grow:
                 is_saved = False
             elif type(value) in SCALARS:
+                # A scalar such as `self.last_key` describes the cache.
                 is_saved = not obstacles or name in history.no_keys or not is_key(value, live)
             else:
+                # A container that has grown less often than the cache does not mirror it.
                 grows_less = 0 < history.growths[name] < most_growths
                 is_saved = not obstacles or grows_less or name in history.independent
             outcome = _Outcome.SAVED if is_saved else self._without(key, name)
@@ -577,7 +591,10 @@ class DatasetState:
         return stale
 
     def _checks_as_cache(self, key: str, name: str, stored: Mapping[str, Any]) -> bool:
-        """Have a saved table compared as the script fills it again. False if it is no cache."""
+        """Treat a saved table that was not restored as a cache, and check it as fetches refill it.
+
+        Returns False if it is no cache.
+        """
         _, data = stored["values"][key][name]
         table, check = decode(data) if data else None, CacheCheck()
         if not isinstance(table, dict):

@@ -95,6 +95,7 @@ class _Track:
             self._after = None
 
     def end(self, turn: int) -> None:
+        """Log the turn if it has drawn, and other code has drawn since the last such turn."""
         if self.runs is None or (after := self._generator.read()) == self._before:
             return
         if self._before != self._after:
@@ -212,7 +213,11 @@ def _followed(last: _State | None, entry: _Entry) -> _State | None:
 
 
 def _gap(earlier: bytes, later: bytes, guess: int) -> int | None:
-    """Return how many words lead from one state to the other, or None if they are too far apart."""
+    """Return how many words lead from one state to the other, or None if they are too far apart.
+
+    It looks for the next 4 words of `later` in the output of `earlier`. A gap often repeats, so the
+    first search goes only as far as `guess`, the previous gap.
+    """
     coming = _draw(later, 4)
     for most in (guess, MAX_GAP):
         if (offset := _draw(earlier, most + 4).find(coming)) >= 0:

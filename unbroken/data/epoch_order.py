@@ -22,9 +22,13 @@ from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler, Se
 from unbroken.data.kept_batch import DealtBatchSampler
 
 Record = Mapping[str, Any]
-"""An epoch's order: "epoch", "size", "global_batch" and the "generator" state, which is None
-without shuffling. After a change of the split, batch n starts at position
-`n * global_batch + shift`, in an order of "dealt" samples if the data no longer has its "size".
+"""Describes an epoch's order. Its keys:
+
+    epoch, size    the epoch's number, and the dataset's length when the order was drawn
+    global_batch   the samples in one batch of all ranks
+    generator      the state from which the order is drawn, or None without shuffling
+    shift          after a change of the split, batch n starts at `n * global_batch + shift`
+    dealt          the dataset's length now, if it has changed
 
 If the order is unknown, a change of the split records only the "epoch", and under "partly_used" the
 result of `SplitChange.partly_used`.
@@ -100,14 +104,16 @@ class Dealer:
         }
 
     def convert(self, record: Record, done: int) -> tuple[Record, int]:
-        """Convert a record, and the number of batches finished under it, so that the remaining
-        batches hold the remaining samples.
+        """Convert a record and its number of finished batches to this dealer's split.
+
+        Say that 3 batches of 10 have used 30 of 100 samples. In batches of 20, the other 70 need 4
+        of the epoch's 5. So 1 batch counts as done, and a "shift" of 10 starts the next one at 30.
         """
         used = done * record["global_batch"] + record.get("shift", 0)
         if self.size != size_of(record):
             is_finished = used >= size_of(record)
-            remaining = _order(record, size_of(record))[:used] < self.size
-            used = self.size if is_finished else int(remaining.sum())
+            still_exists = _order(record, size_of(record))[:used] < self.size
+            used = self.size if is_finished else int(still_exists.sum())
             record = {**record, "dealt": self.size}
         used = min(used, self.size)
         done = self._num_batches(self.size) - self._num_batches(self.size - used)
@@ -118,7 +124,7 @@ class Dealer:
         }, done
 
     def batches(self, record: Record) -> Iterator[list[int]]:
-        """Yield this rank's batches of a converted record.
+        """Yield this rank's batches of a converted record, without end. The caller counts them.
 
         The last one is padded or cut by the sampler's own rule.
         """

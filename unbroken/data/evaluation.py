@@ -48,9 +48,9 @@ class EvaluationLoaders:
 
         A restarted script has made the same ones at this point.
 
-        If the training loader is None or no DataLoader, any of them may feed training, and the
-        script or a replay of the epoch puts it in position. Then only the workers of unshuffled
-        loaders are tracked.
+        If the training loader is None or no DataLoader, any loader that is found may feed training.
+        The script or a replay of the epoch then restores its position. So only the workers of
+        unshuffled loaders are tracked in that case.
 
         Costs one pass of the garbage collector's C code over the process's containers.
         """

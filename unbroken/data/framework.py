@@ -4,6 +4,14 @@ the random numbers of the plain script.
 These frameworks fetch ahead of training, so a snapshot may lie between a batch's fetch and its
 step. A restart loads that batch again with the generators that it had: those of the process, or
 those of its worker.
+
+`FrameworkLoader` chooses who records those generators:
+
+    the loader has workers                        `ResumableWorkers`
+    no workers, and the sampler can skip batches  `PositionedBatches`
+    no workers, and the epoch is read again       `_Fetches`
+
+A *stream* is a dataset that cannot skip batches, but `streams` are the global random generators.
 """
 
 from __future__ import annotations
@@ -41,6 +49,7 @@ class FrameworkLoader(PositionedLoader):
     Attributes:
         starts_early: Whether `iter()` already draws the order, because of workers or an iterable
             dataset.
+        unskipped: How many finished batches must be loaded again and dropped.
     """
 
     def __init__(
@@ -62,14 +71,15 @@ class FrameworkLoader(PositionedLoader):
         self._fetches: _Fetches | None = None
         self._stream: _StreamCheck | None = None
         # `_reads_again` means that a restart loads and drops the finished batches, because the
-        # sampler cannot skip them. Accelerate's dispatcher joins several batches into one, and its
-        # stateful loader has an iterator before the sampler is tracked.
+        # sampler cannot skip them. A stream has no sampler. Accelerate's dispatcher (the loader
+        # with `_fetch_batches`) joins several batches into one. Accelerate's stateful loader has an
+        # iterator before the sampler is tracked.
         self._is_stateful = base is not loader and hasattr(base, "state_dict")
         self._reads_again = (
             self._batches is None or hasattr(loader, "_fetch_batches") or self._is_stateful
         )
         self._reads_again |= self._batches is not None and _is_regrouped(loader, base)
-        # The framework is about to save this loader's own count of its batches.
+        # Under `unbroken leave`, the framework is about to save the loader's own count of batches.
         self._reads_again |= hasattr(base, "state_dict") and leave_request() is not None
         if not isinstance(base, DataLoader):
             return
@@ -206,6 +216,7 @@ class FrameworkLoader(PositionedLoader):
             self._loader._initial_iter_for_state_dict = False
 
     def _saved_workers(self, saved: Mapping[str, Any], epoch: int) -> dict[str, Any]:
+        """Return the workers' states at the epoch's "start", after its "rounds", and "latest"."""
         if "workers" in saved and not self._is_resplit:
             return dict(decode(saved["workers"]))
         unknown = {"states": {}, "are_running": epoch > 0}
@@ -264,8 +275,10 @@ class _Fetches:
         vars(loader)["_get_iterator"] = self._get_iterator
 
     def state(self) -> dict[str, Any]:
-        """Return the "count" of the epoch's fetches and their "draws", and the "number", "digest"
-        and generators ("streams") of the one ahead of training.
+        """Return the record of this epoch's fetches.
+
+        "count" is their number, and "draws" their `DrawLog`. "number", "digest" and "streams"
+        describe the latest fetch, which is ahead of training.
         """
         return self._record | ({"draws": draws} if (draws := self._draws.state()) else {})
 

@@ -72,9 +72,10 @@ class KeptBatch:
 
     @classmethod
     def choose(cls, stored: StepSplit | None, given: StepSplit) -> KeptBatch:
-        """Keep the run's plan, unless the script asks for another batch size or accumulation.
+        """Keep the run's `stored` plan, or make the script's `given` split the new plan.
 
-        That becomes the new plan.
+        The script's split wins if it has another batch size or another accumulation on purpose, or
+        if it already has the plan's number of micro-batches in a step.
         """
         if stored is None or stored.batch != given.batch or stored.num_batches == given.num_batches:
             return cls(given, given.ranks)
@@ -98,9 +99,9 @@ class KeptBatch:
         return math.ceil(share) if self.can_deal else max(round(share), 1)
 
     def world_sizes(self, world_size: int) -> tuple[int, ...]:
-        """Return the world sizes that keep the batch, or none if all do.
+        """Return the world sizes that keep the batch, or an empty tuple if all do.
 
-        `world_size` is the present one.
+        `world_size` is the present one. It is a multiple of `ranks` under model parallelism.
         """
         if self.required_sizes or self.can_deal or self.is_global:
             return self.required_sizes
@@ -139,8 +140,9 @@ class DealtBatchSampler(SamplerWrapper, BatchSampler):
         self.kept = kept
         self.planned_length = planned_length
 
-        # A contiguous share belongs to few planned ranks, so the work does not grow with the world
-        # size.
+        # `_share` lists this rank's micro-batches as (planned rank, place in that rank's step), and
+        # `_sources` their planned ranks. A contiguous share belongs to few planned ranks, so the
+        # work does not grow with the world size.
         first = rank * kept.plan.num_batches // kept.ranks
         stop = (rank + 1) * kept.plan.num_batches // kept.ranks
         self._share = [divmod(number, kept.plan.accumulation) for number in range(first, stop)]
@@ -190,9 +192,7 @@ class DealtBatchSampler(SamplerWrapper, BatchSampler):
         return 0.0 if is_filler else self.kept.ranks / self.kept.plan.ranks
 
     def settings(self) -> dict[str, int]:
-        """Return the entries of the loader's metadata by which positions count in
-        planned batches.
-        """
+        """Return the plan's split for the loader's metadata, whose positions refer to the plan."""
         plan = self.kept.plan
         return {
             "accumulation": plan.accumulation,

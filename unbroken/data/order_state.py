@@ -226,8 +226,10 @@ class OrderState:
         generators: Container[str],
         is_resplit: bool,
     ) -> None:
-        """Write the changed attributes and reset the others: the sampler may have been iterated
-        since the run was opened.
+        """Write the `changed` attributes, and give the others their initial values again.
+
+        The sampler may have been iterated since the run was opened. `generators` names the
+        attributes that the caller restores.
         """
         live, initial = vars(self._objects[key]), self._initial[id(self._objects[key])]
         for name in dict(self._attributes(key)).keys() - initial.keys() - changed.keys():
@@ -247,8 +249,9 @@ class OrderState:
                 )
 
     def _has_attributes(self, key: str) -> bool:
-        """Samplers have attributes to save, and so has an iterable dataset that counts its own
-        epochs, also where `DatasetState` cannot save the rest.
+        """Return True for a sampler, and for an iterable dataset that counts its own epochs.
+
+        That dataset's `epoch` is saved here, because `DatasetState` may have to leave it out.
         """
         owner = self._objects[key]
         return key in self.samplers or (
@@ -267,7 +270,7 @@ class OrderState:
     def _changed(self, key: str) -> dict[str, tuple[bool, bytes]] | None:
         """Encode the changed attributes, and note which were changed in place.
 
-        Returns None if one cannot be encoded.
+        Returns None if a changed one cannot be encoded. Nothing of the object is saved then.
         """
         changed = {}
         initial = self._initial[id(self._objects[key])]

@@ -55,6 +55,7 @@ def write_own_states(saved: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
             (owner, state) for owner, state in saved if _state_of(owner) != tuple(state["state"])
         )
 
+    # Load the states, and then undo the marks that `load_state_dict` has left in attributes.
     attributes = [dict(vars(owner)) for owner, _ in saved]
     for owner, state in differing():
         _load(owner, *state["state"])
@@ -67,7 +68,8 @@ def write_own_states(saved: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
                 vars(owner)[name] = scalars[name]
             elif name not in names:
                 del vars(owner)[name]
-    # An object that still differs applies a loaded state only in its next `__iter__`.
+    # An object that still differs applies a loaded state only in its next `__iter__`. Set its
+    # scalars directly. If that is not enough, load it again, and keep the marks.
     for owner, state in differing():
         vars(owner).update(decode(state["scalars"]))
     for owner, state in differing():

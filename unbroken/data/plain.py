@@ -1,5 +1,9 @@
-"""Iterate over a script's own loader exactly as a `for` loop does, and resume in the middle of an
-epoch.
+"""Iterate over a script's own loader exactly as a `for` loop does, and resume inside an epoch.
+
+After 10 finished batches, a restart returns to the start of the epoch, so that `iter()` draws the
+same order. It skips those batches, or loads and drops them, and then restores the checkpoint's
+random generators. A *stream* is a loader that cannot skip batches, but `streams` are the global
+generators. The *split* is the way in which batch size and ranks divide an epoch.
 """
 
 from __future__ import annotations
@@ -162,6 +166,7 @@ class PlainLoader:
         at_checkpoint = streams.read()
         num_reloaded = self._num_reloaded(done)
         workers = None if self._is_stream else self._workers
+        # Workers that began with this epoch can rebuild unsaved data by loading all of it again.
         is_first_epoch_of_workers = workers and not (epoch and self._loader.persistent_workers)
         if workers and is_first_epoch_of_workers and needs_epoch_start(workers.states.latest, {}):
             workers.states.latest.clear()

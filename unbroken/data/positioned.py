@@ -6,6 +6,10 @@ over the loader behave as they do in plain PyTorch.
 
 Frameworks fetch one batch ahead of training, so a restart loads that batch again, with the global
 generators that it had the first time.
+
+A *stream* is a dataset that cannot skip batches, but `streams` are the global random generators.
+The *trace* records how the epoch was drawn (`positioned_batches.py`). The *split* is the way in
+which batch size, accumulation and ranks divide an epoch (`split.py`).
 """
 
 from __future__ import annotations
@@ -133,9 +137,7 @@ class PositionedLoader:
         self._order.leave_generators(is_saved)
 
     def state(self) -> dict[str, Any]:
-        """Return what `enter` needs to resume the current epoch, and `begin` to start the
-        next one.
-        """
+        """Return what `enter` needs to resume this epoch, and `begin` to start the next one."""
         state = {
             "at_pass": self._at_pass,
             "generators": self._read_generators(),
@@ -296,8 +298,8 @@ class PositionedLoader:
         if saved is None or self._is_resplit:
             return
 
-        # Likewise for the samplers' own generators. Only those of the loader itself are still at
-        # the start of the epoch.
+        # The replay has restored the samplers' own generators too, so leave them. Only those of
+        # the loader itself are still at the start of the epoch.
         replayed: set[int] = set()
         if is_replayed:
             replayed = {
@@ -309,8 +311,10 @@ class PositionedLoader:
 
     @contextmanager
     def entering_late(self, streams: RngState) -> Iterator[None]:
-        """Keep what the script has drawn and set since the restore, while the saved epoch is
-        entered.
+        """Wrap an `enter` that comes only after the script has run on from the restore.
+
+        It preserves the global generators and the samplers' numeric attributes, which `enter`
+        would set back.
         """
         generators = streams.read()
         numbers = self._order.read_numbers()

@@ -1,6 +1,8 @@
 """A batch sampler that records how the current epoch was drawn, and draws it again after a restart.
 
-`PositionedLoader` installs it. A sampler's *numbers* are its int and float attributes.
+`PositionedLoader` installs it. To *draw* a batch is to get its indices from the sampler, and to
+*fetch* it is to load those samples. A sampler's *numbers* are its int and float attributes. A
+*custom* sampler is one that neither torch nor Accelerate defines.
 
 The record, or *trace*, is stored in checkpoints. Its keys:
 
@@ -248,8 +250,9 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
     def _keep_result(self, load: Callable[[], Any]) -> Any:
         """Record a fetch's batch, or return the recorded one if a restart repeats the fetch.
 
-        That is cheaper than to copy a large value before each fetch. The repeated fetch finds the
-        value as the first one has left it, so it may give another batch, or raise.
+        It is used if fetches change a large attribute of the dataset, which is too costly to copy
+        before each fetch. A snapshot then has the attribute as it was after the fetch. So the
+        repeated fetch may give another batch, or raise.
         """
         fetch = self.trace["fetch"]
         if "result" not in fetch:
@@ -295,8 +298,8 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
             )
             self._is_disturbed = False
 
-        # Only a custom sampler reads numbers, or draws after its first batch. Training uses the
-        # same generators in between, so a replay needs them.
+        # Only a custom sampler reads its numbers or the global generators after its first batch.
+        # Training uses the same generators in between, so a replay needs their states.
         if not self._is_custom:
             return None
         self._note_assignments(trace, number)
@@ -340,7 +343,7 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
             self._note_other_order()
 
         # This runs at the first new draw. If the last batch was fetched ahead, the script has gone
-        # on since the checkpoint.
+        # on since the checkpoint, so the numbers that it has assigned must survive the restore.
         assigned = self._assigned()
         self.restore_dataset()
         self._order.write(saved["order"], keeps_dataset=True)

@@ -53,7 +53,7 @@ class SplitChange:
 
     @property
     def is_dealt(self) -> bool:
-        """Whether the ranks stand in for planned ones, before or now."""
+        """Whether the ranks stand in for those of another job size (`kept_batch.py`)."""
         return "planned_ranks" in self.before or "planned_ranks" in self.now
 
     @property
@@ -125,15 +125,16 @@ class SplitChange:
         )
 
     def most_repeated(self, done: int) -> int:
-        """Return how many samples an epoch may use twice if it goes on in another order after
-        `done` batches, or 0 if that is unknown.
+        """Return how many samples an epoch may use twice if it goes on in another order.
+
+        That is at most those of the `done` batches, and at most those that remain. 0 if unknown.
         """
         size, length = (int(self.before.get(name, -1)) for name in ("num_samples", "batches"))
         used = done * _global_batch(self.before) or done * size // max(length, 1)
         return max(0, min(used, int(self.now.get("num_samples", -1)) - used))
 
     def partly_used(self, done: int) -> tuple[int, int, int]:
-        """Return `done` old batches in new batches, as (whole number, numerator, denominator).
+        """Convert `done` old batches to new ones, as (whole number, numerator, denominator).
 
         For example, 13 batches on each of 3 ranks are 19 and 1/2 on each of 2 ranks.
         """

@@ -85,6 +85,10 @@ class _InWorker:
 
     @cached_property
     def _sources(self) -> tuple[int, RngState, OrderState]:
+        """The worker's number, its global generators, and the generators below its dataset.
+
+        Deleting this property makes the next access search the dataset again.
+        """
         info: Any = get_worker_info()
         clock = SystemClock()
         began_s = clock.monotonic()
@@ -451,7 +455,9 @@ class ResumableWorkers:
         if not were_running:
             self._assigned = None if self._copies is None else self._copies.assigned()
             return self._start()
-        # Idle workers would call a stream's `__iter__` once too often.
+        # An uninterrupted run would reuse its workers here, and draw no seed for them. So start
+        # them without a draw from the script's generator, and then begin the epoch as it would.
+        # A stream's workers cannot start idle: they would call its `__iter__` once too often.
         if isinstance(loader.dataset, IterDataPipe):
             return self._start_again(generator=_draw_pipe_seed(loader.generator))
         if isinstance(loader.dataset, IterableDataset):
