@@ -78,6 +78,7 @@ def inputs_by_name(record: LaunchRecord, is_output: Callable[[str], bool]) -> di
     """
     awaited = {entry.path for entry in record.history.entries(Polled) if not entry.section}
 
+    # A *held* file is a source or settings file of which the launch record keeps the content.
     def counts(entry: Input) -> bool:
         is_installed = entry.path.startswith(PACKAGE) or is_in_site_packages(entry.path)
         is_library = is_installed and (entry.path.endswith(".py") or not entry.is_held)
@@ -118,9 +119,13 @@ def _data_files(entries: Iterable[Input], arguments: Sequence[str]) -> dict[str,
 
 
 def _variables(reads: Reads, arguments: Sequence[str], files: Sequence[str]) -> dict[str, str]:
-    """Return the variables that the program's `files` read, or that a library has read for them.
+    """Return the environment variables that count as settings of the program in `files`.
 
-    The source code is searched too, for variables that only the training loop is going to read.
+    A variable counts if one of these holds:
+
+    - Code in `files` has read it during the set-up.
+    - A library has read it, and its name occurs in `files` or in the arguments.
+    - The source has a call such as `os.getenv("NAME")`, which may run only in the training loop.
     """
     texts = [os.fsencode(" ".join(arguments))]
     names: set[str] = set()

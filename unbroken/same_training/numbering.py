@@ -65,7 +65,8 @@ class Program:
         has_trained: Since its last start, it or a program below it has ended a training or has
             begun a task.
         choices: The runs of its trainings, in order. They outlive its restarts.
-        foreseen: The existing runs that it was told when it asked ahead for its first training.
+        foreseen: The existing runs that `choose` has named for its first training. It asks before
+            its set-up, to find its launch record, and may get another run when it begins.
         records: The index of each of its launch records, by name (`Numbering.index_of_record`).
         num_ended: How many of its trainings have ended since its last start.
         trainer: The process that has begun the training in progress, or 0.
@@ -218,7 +219,7 @@ class Numbering:
         return program.description.words
 
     def has_trained(self, placeholder: int, number: int) -> bool:
-        """Return True if an earlier start of this very program has opened that run."""
+        """Return True if that run has this program's words, so an earlier start has opened it."""
         program = self.program(placeholder).description
         return bool(placeholder) and not any(self._differences(program, number))
 
@@ -250,6 +251,10 @@ class Numbering:
         ]
 
     def _by_words(self, program: Description, *, takes: bool) -> Choice:
+        """Choose the nearest run, unless it has finished with other words.
+
+        `new` are the words that only the program has, and `gone` those that only the run has.
+        """
         number = self._nearest(program)
         note = self._notes().get(number)
         if note is None or not note.words:
@@ -270,19 +275,23 @@ class Numbering:
         if takes and gone and note.command == self.command and not self._is_of_start(program, new):
             advice = allowing(Permission.ARGUMENTS)
             raise Refused(AMBIGUOUS.format(directory=directory, allowing=advice))
+        # It is no guess if a person has typed all new values on the command line.
         typed = {word.rpartition("=")[2] for word in self._argv}
         return Choice(number, is_guess=not typed.issuperset(program.values(new)))
 
     def _nearest(self, program: Description) -> int:
-        """Return the free run whose program was most alike, or else a new number."""
+        """Return the run whose program was most alike, or else a new number.
+
+        Only *free* runs count: those that no other training of this launch has taken.
+        """
         used = self._taken | self._of_tasks()
         free = {number: note for number, note in self._notes().items() if number not in used}
         equal = [number for number, note in free.items() if note.words == program.words.all]
         # In a parallel sweep, a run's own program may still be in its set-up.
         running = {one.words for pid, one in self.programs.items() if one.words and is_alive(pid)}
         free = {number: note for number, note in free.items() if note.words not in running}
-        # Equal programs take the equal runs in order. A program that is ahead may never train, so
-        # the last of these runs stays available to the later ones.
+        # Programs with equal words take the runs with those words in the order of their starts. An
+        # earlier program may never train, so the last of these runs stays available to later ones.
         if equal:
             return sorted(equal)[min(self._num_ahead(program), len(equal) - 1)]
         if not free:

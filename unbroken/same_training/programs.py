@@ -45,9 +45,9 @@ class Words(Struct, frozen=True, kw_only=True):
     undated: Mapping[str, str] = {}
 
     def not_in(self, other: Words, read: Collection[str] | None) -> frozenset[str]:
-        """Return the words that `other` lacks, without variables that the program does not `read`.
+        """Return the words that `other` lacks. A variable counts only if its name is in `read`.
 
-        All variables count if that is not known.
+        If `read` is None, all variables count.
         """
         names = () if read is None else self.variables.keys() - read
         return self.all - other.all - {self.variables[name] for name in names}
@@ -118,6 +118,7 @@ def describe(
         whole = whole_digest(text)
         return whole if whole in stored else whole_digest(installed.sub("", text))
 
+    # Each argument but a flag is joined to the one before it, so that a value keeps its flag.
     pairs = itertools.pairwise(["", *without_addresses(argv)])
     arguments = [word if word.startswith("--") else f"{before} {word}" for before, word in pairs]
     assignments = {

@@ -8,10 +8,12 @@
 | is finished, and gets more steps| also resumes, unless a hyperparameter differs         |
 | is finished                     | is refused, because it would save the old weights     |
 
-A restart or a requeue resumes with a warning, because nobody is there to answer. These findings
-stop any start: other training data, another split of it, another order of it while steps are left,
-other hyperparameters in a run that the launcher has only guessed for a sweep's training, and other
-work in the place of a finished training.
+A restart or a requeue resumes with a warning, because nobody is there to answer. Even these stop,
+unless the user has given a *permission* (a word of the option `if_changed`), if they find:
+
+- other training data, or another split or order of it while steps are left
+- other work in the place of a finished training (`Kind.WORK`)
+- at a requeue, other hyperparameters in a run that the launcher has only guessed (`numbering.py`)
 
 A new folder may have fetched its run from another folder's copy (`copy_to`). It goes on only if
 nothing certain differs, after a person's launch and an automatic start alike. Otherwise a copy's
@@ -96,9 +98,10 @@ class Start(Struct, frozen=True, kw_only=True):
     """What the rule knows of a start, apart from its differences.
 
     Attributes:
-        may_refuse: False for `follow` and `Run`, whose scripts may open a run only to read it, or
-            train a finished one further on other data. It becomes True before a step of an
-            unfinished run.
+        allowed: The user's permissions.
+        may_refuse: False when `follow` or `Run` opens a run. The script may only want to read it,
+            or to train a finished one further on other data. If it then begins a step of an
+            unfinished run, the rule is applied again with True.
         is_guess: The launcher has guessed the run, for a program with other arguments.
         is_guest: The run has come from another folder's copy, without `unbroken failover`.
     """
@@ -131,7 +134,7 @@ def is_stranger(differences: Sequence[Difference], start: Start) -> bool:
     """Return True if the run has come from another folder's copy, and this launch is another
     training.
 
-    No permission helps such a launch, because the permission may still be exported, like the URL.
+    No permission helps such a launch. Like the copy's URL, it may be left over in the shell.
     """
     return start.is_guest and any(one.kind > Kind.DOUBTFUL for one in differences)
 

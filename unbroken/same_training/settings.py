@@ -118,7 +118,10 @@ def add_launch(directory: str, earlier: Sequence[LaunchSettings], now: LaunchSet
 def trained_by(
     launches: Sequence[LaunchSettings], lineage: str, step: int
 ) -> LaunchSettings | None:
-    """Return the launch that has trained this step. One that began there has not."""
+    """Return the launch that has trained this step: the last one that began before it.
+
+    A later launch counts too if it `is_accepted`. A branch falls back on the launches of `main`.
+    """
     before = [one for one in launches if one.step < max(step, 1) or one.is_accepted]
     own = [one for one in before if one.lineage == lineage]
     inherited = [one for one in before if one.lineage == MAIN_LINEAGE]
