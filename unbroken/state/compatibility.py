@@ -63,8 +63,9 @@ class Fit:
         ]
 
     def fillable(self, place: str, live: Any) -> None:
-        """Check for live tensors that are not writable, or are tied although the checkpoint has two
-        values.
+        """Find live tensors that are not writable, or are tied although two values are stored.
+
+        It does nothing once another difference is known.
         """
         if not (self._missing or self._unexpected or self._wrong):
             self._wrong += [
@@ -73,7 +74,11 @@ class Fit:
             ]
 
     def optimizers(self, live: Mapping[str, list[dict[str, Any]]], *, may_add_groups: bool) -> None:
-        """Compare the parameter groups' members, by name, and their options."""
+        """Compare the parameter groups' members, by name, and their options.
+
+        With `may_add_groups`, the checkpoint may have further groups after the live ones. That is
+        for an old run, which has not recorded what its script built and so has no `unedited`.
+        """
         place = "/optimizer/groups"
         stored = rebuild(self._pieces, place) if place in self._pieces else {}
         table = stored if isinstance(stored, dict) else {"": stored}

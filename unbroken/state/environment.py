@@ -171,7 +171,7 @@ def _attention_remedy(module: torch.nn.Module) -> str:
 def variables() -> dict[str, str]:
     """Environment variables that choose kernels, thread counts or algorithms; "" where unset.
 
-    No other variable is ever read.
+    A resume compares only these.
     """
     return {name: environment(name) for name in _VARIABLES}
 

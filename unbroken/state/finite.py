@@ -28,6 +28,7 @@ def first_poison(items: Iterable[Item]) -> str:
         for item in items
         if isinstance(item.data, torch.Tensor) and must_be_number(item.piece)
     ]
+    # Small tensors are scanned in groups first, and one by one only if a group has a fault.
     small: dict[str, list[torch.Tensor]] = defaultdict(list)
     for piece, tensor in tensors:
         if _is_small(tensor):

@@ -365,9 +365,9 @@ def flatten(
     captured: str = "boundary",
     shards: bool = False,
 ) -> list[Item]:
-    """Return the pieces of `state`, parent first, named under `pointer` and labelled with the
-    keyword arguments.
+    """Return the pieces of `state`, parent first, named under `pointer`.
 
+    `scope`, `role`, `layer`, `kind` and `captured` become the fields of each `Piece`.
     Tensors are referenced, not copied, and a piece costs about 2 us. With `shards`, a DTensor gives
     only this rank's shard. Raises TypeError with the path of the first value that cannot be stored.
     """

@@ -44,8 +44,9 @@ def boxes(
 
 
 def placed(parameter: torch.Tensor, value: torch.Tensor, piece: Piece) -> torch.Tensor:
-    """Return restored optimizer state, read as `piece`, in the placement that the optimizer expects
-    for this parameter.
+    """Wrap restored optimizer state as a DTensor, if it is sharded or shaped like its parameter.
+
+    `piece` describes `value` as it was read. Other state, such as a step count, stays plain.
     """
     if sharded.box_of(parameter) is not None and piece.scope == "logical":
         is_like = piece.offsets is not UNSET

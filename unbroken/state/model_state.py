@@ -7,6 +7,9 @@ a `LayoutMismatch`.
 A non-persistent buffer that appears or is replaced by one of another size is a cache, such as a
 table of rotary embeddings. Its size depends on the data that a rank has seen, so it is saved per
 rank, with the scalar attributes of its module.
+
+In this module, a tensor's *form* is its shape and dtype, and a *transient* buffer is a
+non-persistent one. /model/lazy_parameters and /model/lazy_buffers list the changed forms.
 """
 
 from __future__ import annotations
@@ -100,7 +103,7 @@ class ModelState:
     """Lists the pieces of a run's models (`items`), and loads them back (`check`, then `restore`).
 
     Args:
-        has_held: The held state is saved too, which has the new layers without tensors.
+        has_held: The held state is saved too. It has the layers without tensors that training adds.
 
     Attributes:
         summed: Names of the integer buffers whose increments are added up over the units of a step.
@@ -245,6 +248,7 @@ class ModelState:
         """Return the pieces under /model, /caches and /rank_buffers."""
         items = self.tensor_items()
         if self.first_ranks_buffers:
+            # Store the first rank's values as the shared pieces, and this rank's own beside them.
             own = {
                 name: b
                 for name, b in self.unique("buffers").items()
@@ -467,6 +471,7 @@ class ModelState:
         return found
 
     def _is_cache(self, name: str, slot: Slot) -> bool:
+        """Return True for a non-persistent buffer that is new, or has got another form."""
         if slot.attribute not in slot.module._non_persistent_buffers_set:
             return False
         if name not in self._transient:
@@ -493,6 +498,7 @@ class ModelState:
         }
 
     def _drop_caches(self) -> None:
+        """Put back the buffers that caches have replaced, and their modules' first scalars."""
         for name, slot in self._caches().items():
             slot.module._buffers[slot.attribute] = (
                 self._transient[name].tensor if name in self._transient else None
@@ -547,6 +553,7 @@ class ModelState:
         return sorted(wanted.items(), key=lambda item: order.get(item[1], -1))
 
     def _recreate(self, pieces: Pieces, kind: Kind, transient: set[str] | None) -> None:
+        """Create, resize or remove tensors to get the stored forms. `_fill` gives them values."""
         wanted = self._in_stored_order(pieces, kind)
         if not wanted:
             return
@@ -575,7 +582,8 @@ class ModelState:
             vars(module).pop(attribute, None)
             registry[attribute] = created[first]
             if name in listed and self._initial[kind].get(name) == form_of(created[first]):
-                # This script builds the final form at once; keep listing it.
+                # This script builds the final form at once. Keep the name in `_changed` all the
+                # same, so that the next snapshot lists it as the checkpoint does.
                 self._initial[kind][name] = None
 
     def _restore_order(self, pieces: Pieces) -> None:

@@ -45,6 +45,7 @@ def refill(
         The filled tensors by pointer. For a DTensor, its local shard.
     """
     old = {key: live.pop(key) for key in list(live) if torch.is_tensor(key)}
+    # Never fill a tensor that is also a parameter, or that has been filled for another key.
     taken = {
         tensors.view_key(sharded.local(p))
         for p in parameters.values()

@@ -75,6 +75,7 @@ class OptimizerPieces:
         return list(chain(*states)), list(chain.from_iterable(state.values() for state in states))
 
     def _of_own_tensors(self) -> list[Item]:
+        """Return the items of an ordinary optimizer, where each parameter has its own tensors."""
         parameters, entries = self._live()
         if set(map(type, entries)) != {dict}:
             return _state_items(self._optimizers)
@@ -209,8 +210,9 @@ def _template_of(items: list[Item], shards: list[torch.Tensor]) -> list[_Source]
 
 
 def _range_in(part: torch.Tensor, masters: Mapping[int, range]) -> tuple[int, slice] | None:
-    """Return the master that a view lies in, and its range there, given the elements that each
-    master has of the view's storage.
+    """Return the number of the master tensor that a view lies in, and the view's range there.
+
+    `masters` has, by number, the elements of the view's storage that each master covers.
     """
     offset = int(part.storage_offset())
     holders = [number for number, elements in masters.items() if offset in elements]

@@ -1,4 +1,15 @@
-"""Capture and restore an optimizer by parameter name, including the optimizers that it wraps."""
+"""Capture and restore an optimizer by parameter name, including the optimizers that it wraps.
+
+Torch numbers an optimizer's parameters by position. Names still fit if a restarted script lists the
+parameters in another order. The state is stored under these pointers:
+
+    /optimizer/groups   each group's options, and the names of its parameters
+    /optimizer/state    each parameter's state, such as /optimizer/state/head.weight/exp_avg
+    /optimizer/other    what wrappers and a custom `state_dict()` add (`OptimizerState.other`)
+    /rank_optimizer     shards that cannot be resharded, saved per rank (`unportable.py`)
+
+*Load code* is an optimizer's own `load_state_dict`, or a hook for it.
+"""
 
 from __future__ import annotations
 
@@ -222,9 +233,11 @@ class OptimizerState:
     def other(self) -> dict[str, Any]:
         """Return the remaining state. Empty parts are left out.
 
-        "shared" has the entries of `optimizer.state` whose key is not a parameter, and "own" what a
-        custom `state_dict()` adds. "wrapped" has the wrapped optimizers that neither of those
-        covers, and "parameters" their private parameters.
+        - "shared": the entries of `optimizer.state` whose key is not a parameter
+        - "own": what a custom `state_dict()` adds
+        - "wrapped": the wrapped optimizers, unless "own" has their state already
+        - "parameters": the parameters that only those have, such as master weights
+        - "per_rank": True if the state is in `rank_state`
         """
         optimizer = self._optimizer
         is_custom = _overrides(optimizer, "state_dict") or _has_hooks(optimizer, "state_dict")
@@ -440,6 +453,10 @@ class OptimizerState:
     def _restore_members(
         self, optimizer: Optimizer, saved: list[dict[str, Any]], order: list[list[str]]
     ) -> None:
+        """Give the optimizer the saved groups, with the saved parameters in each.
+
+        A group that has those parameters already keeps the script's order.
+        """
         position = {
             name: i
             for i, name in enumerate(
@@ -466,6 +483,7 @@ class OptimizerState:
         return self._left[name]
 
     def _read_state(self, pieces: Pieces, path: str) -> dict[Any, Any]:
+        """Return a member's stored `state`, by live parameter and on that parameter's device."""
         top = self._pointer(path, "state")
         step_on_device = _with_step_on_device(self._members[path])
         found: dict[Any, Any] = {}
@@ -525,6 +543,7 @@ class OptimizerState:
     def _assign(
         self, groups: Mapping[str, list[dict[str, Any]]], states: Mapping[str, dict[Any, Any]]
     ) -> None:
+        """Set the members' options and `state` directly, without their load code."""
         for path, saved in groups.items():
             _set_options(self._members[path], saved)
         for path, state in states.items():
@@ -534,8 +553,8 @@ class OptimizerState:
                 for key in live
                 if key not in state and (live[key] if torch.is_tensor(key) else True)
             ]:
-                # Empty entries and the order stay as load code made them: a custom state dict shows
-                # both.
+                # A parameter's empty entry stays, and so does the order of the entries. Load code
+                # has made both, and a custom state dict shows them.
                 del live[key]
             # A first step adds the entries in this order, and the job's own checkpoints keep it.
             groups_now = getattr(self._members[path], "param_groups", ())
@@ -565,6 +584,7 @@ class OptimizerState:
 
 
 def _local(optimizer: Optimizer) -> Any:
+    """Return the optimizer that has this rank's state, which ZeroRedundancyOptimizer wraps."""
     return vars(optimizer)["optim"] if is_zero(optimizer) else optimizer
 
 

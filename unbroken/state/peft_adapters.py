@@ -173,13 +173,14 @@ def _weights_of(
         weights: Each tensor of the adapted model, and whether it is trained.
     """
     config = found.configs[adapter]
-    # The set-up may have edited a frozen embedding. PEFT takes that to be so if its size differs
-    # from the source's, or if an adapter wraps it.
+    # The set-up may have edited a frozen embedding. Like PEFT, export it if its size differs from
+    # the base model's (`is_resized`), or if an adapter wraps it.
     inside = "." if is_resized else ".base_layer."
     embeddings = tuple(name + inside for name in found.embeddings)
     start = "" if "num_virtual_tokens" in config else "base_model.model."
     chosen = {}
     for name, (value, is_trained) in weights.items():
+        # An adapter's tensors have its name near their end, as in "q.lora_A.default.weight".
         owners = found.configs.keys() & name.split(".")[-3:] or _copied_for(name)
         if adapter in owners:
             chosen[_stored_name(start + name, adapter)] = value

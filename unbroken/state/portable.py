@@ -91,14 +91,19 @@ def state_dicts(
 ) -> tuple[dict[str, Any], list[str]]:
     """Convert stored pieces to state dicts with torch's names and numbering.
 
-    Also return notes on what had to be assumed. Unless `with_optimizer`, the pieces may lack a
-    run's `OPTIMIZER_STATE`, and the result is for `without_optimizers`.
+    Also return notes for the user on what was assumed or left out.
+
+    Args:
+        built: Tensors that exist already, by pointer. Their pieces need no bytes.
+        with_optimizer: If False, the pieces may lack a run's `OPTIMIZER_STATE`. Pass the result
+            through `without_optimizers` then.
     """
     restored = {pointer: found for pointer, found in pieces.items() if found[0].role == "restored"}
     whole = assemble(restored, built)
     if "/model/parameters/stage0" in pieces and "stages" in whole:
         note = "the optimizers of a pipeline are under 'stages', by parameter name"
         return whole | {"model": _pipeline_weights(pieces, whole)}, [note] if with_optimizer else []
+    # Any other state than a run's, as from `Store` or DCP, keeps its own structure.
     if "/model/parameters" not in pieces or "/optimizer/groups" not in pieces:
         _restore_optimizer_keys(whole)
         return (

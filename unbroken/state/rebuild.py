@@ -36,7 +36,8 @@ class Builder:
 
     Aliased tensors become one tensor, and invalid pieces raise Damaged.
 
-    With `adopt`, tensors take over the pieces' memory, which must not be used elsewhere.
+    With `adopt`, tensors take over the pieces' memory, which must not be used elsewhere. `built`
+    has tensors that exist already, by pointer, and that `build` returns as they are.
     """
 
     def __init__(

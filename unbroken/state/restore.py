@@ -2,9 +2,11 @@
 
 Everything is compared first, so a mismatch leaves the target unchanged.
 
-Tensors, arrays and generators are filled, objects get load_state_dict(), plain values and
-containers of plain values become exactly what was saved. A dict (or list) that holds tensors or
-objects is a layout: its keys (or length) must be those of the checkpoint.
+- Tensors, arrays and generators are filled.
+- An object gets `load_state_dict()`.
+- A plain value, or a container of plain values, is replaced by what was saved.
+- A dict or list that holds tensors or objects must have the checkpoint's keys or length. Below a
+  pointer that the caller names as *resizable*, it takes the stored keys, length and shapes instead.
 """
 
 from __future__ import annotations
@@ -142,6 +144,14 @@ class _Load:
     `compare` collects the differences, and notes by pointer what `put` must then do: keep the
     target (`skipped`), give it the stored form (`resized`), replace its whole content (`whole`), or
     load its entries one by one (`pairs`).
+
+    Attributes:
+        cast, resizable, device: See `load_into`.
+        order: The stored names of each optimizer's parameters.
+        parameters: The target's parameters, by those names.
+        groups: For each optimizer whose names were all found, its parameters in the stored order.
+        fields: The live fields of each structured value, such as a dataclass.
+        views: Where each live tensor has first appeared, to recognize tied ones.
     """
 
     builder: Builder
@@ -444,6 +454,7 @@ class _Load:
     def _compare_optimizer(
         self, pointer: str, optimizer: torch.optim.Optimizer, state: Any, path: Path
     ) -> None:
+        """Compare the groups by parameter name if all names are known, and else by position."""
         names = self.order.get(pointer, [])
         live = [group["params"] for group in optimizer.param_groups]
         saved = (
@@ -670,6 +681,10 @@ def build_for(pieces: Pieces, pointer: str, current: Any) -> Any:
 
 
 def _adopt(builder: Builder, pointer: str, built: Any, live: Any) -> Any:
+    """Put the objects and devices of `live` into `built`, as `build_for` describes.
+
+    This is unrelated to the argument `adopt`, which concerns the pieces' memory.
+    """
     if has_state(live) and builder.node(pointer)[0].dtype == OBJECT:
         if isinstance(live, torch.optim.Optimizer):
             load_optimizer(live, built)

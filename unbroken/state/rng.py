@@ -82,7 +82,10 @@ class NumpyReader:
 
     @classmethod
     def write(cls, state: Any) -> None:
-        """Set NumPy's global state. It may differ from the last one only in a pending normal."""
+        """Set NumPy's global state, and make every reader read it again.
+
+        A reader compares only the twister, and would miss a change of the cached normal number.
+        """
         cls._num_writes += 1
         np.random.set_state(state)
 

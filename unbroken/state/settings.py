@@ -84,7 +84,11 @@ class Edit(NamedTuple):
 
 
 def edits(script: Settings, original: Settings, restored: Settings) -> list[Edit]:
-    """Return the settings of `script` that are neither the `original` nor the `restored` ones."""
+    """Return the settings that were edited, and that a restore has overridden.
+
+    `script` has the values of this start, `original` those of the run's first start, and `restored`
+    those after the restore. An edited value differs from both others.
+    """
     return [
         Edit(name, value, restored[name], original.get(name) == restored[name])
         for name, value in script.items()
@@ -106,7 +110,7 @@ def branch_flags(wanted: Sequence[Edit], script: Settings) -> list[str]:
         if owner == "scheduler":
             name = "/".join(filter(None, ["/scheduler", key, *option.split(".")]))
         elif len({text for one, text in script.items() if one.endswith(f": {option}")}) == 1:
-            name = option
+            name = option  # it is equal in all groups, so one flag sets them all
         else:
             name = ".".join(filter(None, [key, group or "0", option]))
         flags[name] = edit.value.replace(" ", "")

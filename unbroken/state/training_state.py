@@ -14,6 +14,10 @@ A *logical* piece belongs to the state that all ranks share.
 Optimizer state is keyed by parameter name, so that it survives another order within a group. Where
 there is one model (optimizer, scheduler) its key is left out of the pointers. Pipeline stages add a
 prefix to some pointers; see `stages`.
+
+*Extras* are the further objects that a script has registered. `streams` are the global random
+generators. The *origin* records what the script built when the run was created (`naming.Origin`).
+A *divider* is an engine that divides the model among the ranks, as Megatron does.
 """
 
 from __future__ import annotations
@@ -250,6 +254,7 @@ class TrainingState:
             if not stages.wants(pointer):
                 return False
             pointer = stages.local_pointer(pointer)
+        # Leave out all below the optimizer state of a parameter that another rank updates.
         while self._elsewhere and pointer and pointer not in self._elsewhere:
             pointer = pointer.rpartition("/")[0]
         return pointer not in self._elsewhere
@@ -388,6 +393,8 @@ class TrainingState:
             origin = msgspec.structs.replace(
                 origin, layouts=origin.layouts | _of_extras(self._script.layouts)
             )
+        # If the script builds an object as at the run's creation, only training can have changed
+        # its layout. Such an object takes the stored layout, and any other must fit it.
         unedited = {
             name
             for name, layout in self._script.layouts.items()
@@ -572,6 +579,7 @@ class TrainingState:
         return found
 
     def _layouts(self) -> dict[str, str]:
+        """Return a digest of the keys and shapes of each optimizer, scheduler and extra."""
         found: dict[str, Any] = {}
         for key, optimizer in self.optimizer_views().items():
             found[f"/optimizer/groups/{key}".rstrip("/")] = [
@@ -660,7 +668,8 @@ def _vacant(
 ) -> dict[str, tuple[dict[Any, Any], Any]]:
     """Find the entries that are None or absent where the checkpoint has an object.
 
-    A restore cannot create such an object. Returns each entry's dict and key, by its pointer.
+    An example is a moving average that only the first rank builds, whose checkpoint a new rank
+    gets. A restore cannot create such an object. Returns each entry's dict and key, by its pointer.
     """
     if top not in pieces or pieces[top][0].dtype != DICTS[dict]:
         return {}

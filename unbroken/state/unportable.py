@@ -48,6 +48,7 @@ def is_quantized_on_any_rank(optimizer: Any, parameter: Any) -> bool:
     """
     if not (hasattr(optimizer, "_subclass_zeros") and sharded.is_distributed(parameter)):
         return False
+    # Work out the shapes of all ranks' shards, one mesh dimension at a time.
     shapes = {tuple(parameter.shape)}
     for count, placement in zip(parameter.device_mesh.shape, parameter.placements, strict=True):
         if (dim := getattr(placement, "dim", None)) is not None:

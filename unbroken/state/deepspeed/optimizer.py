@@ -1,5 +1,8 @@
-"""Capture and restore the masters and moments of a DeepSpeed engine, by parameter name and in
-place.
+"""Capture and restore the masters and moments of a DeepSpeed engine in place, by parameter name.
+
+A *master* is a flat copy of several weights, usually in float32, that the optimizer updates. Its
+*moments* are the optimizer's tensors for it, such as Adam's `exp_avg`. A *segment* is one
+parameter's range of a master. Storing segments makes the state independent of the world size.
 """
 
 from __future__ import annotations
@@ -168,6 +171,7 @@ class PartitionedOptimizerState(OptimizerState):
         return moments
 
     def _restore_own(self, builder: Builder) -> None:
+        """Load what `rank_state` has returned. An integer key is a partition's number."""
         for path, optimizer in self._all().items():
             top, found = f"{self._rank_pointer}/{pointers.token(path)}", {}
             for key in builder.keys(top):

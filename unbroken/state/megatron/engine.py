@@ -1,4 +1,9 @@
-"""Implement `Engine` for Megatron-LM: one rank's blocks, its counters and its loss scale."""
+"""Implement `Engine` for Megatron-LM: one rank's blocks, its counters and its loss scale.
+
+A *block* is one cell of the grid into which Megatron cuts a tensor (see `__init__.py`). Under the
+distributed optimizer, a rank updates only a range of each block, which it is said to *hold*. A
+*template* is a meta tensor with that range's length, by which `FlatShards` knows the range.
+"""
 
 from __future__ import annotations
 

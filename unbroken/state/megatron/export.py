@@ -112,7 +112,11 @@ def write_checkpoint(pieces: Pieces, folder: str) -> list[str]:
 
 
 def _chunks(pieces: Pieces, master_name: str) -> Iterator[Chunk]:
-    """Yield the blocks of the main copy of each tensor."""
+    """Yield the blocks of each tensor's main copy, of its moments and of its master weights.
+
+    `master_name` is the masters' name in the export, or "" to leave them out. Under "param", a
+    weight that has no master is written in its place.
+    """
     for key, grid in _below(pieces, records.GRIDS, Grid).items():
         if COPY in key:
             continue
