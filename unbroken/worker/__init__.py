@@ -10,5 +10,7 @@ These terms are used throughout:
 - A *launch* is one `unbroken run`: the first *start* of its workers, and all automatic restarts.
 - A *training* is one call of a trainer, or one training loop. A command may run several.
 - The *set-up* is the code that runs before a training. Each restart runs it again.
-- A hot standby is *promoted* when it becomes a worker.
+- A hot standby is *promoted* when it becomes a worker. A variable that it has looked up in
+  `os.environ` *ties* it: it can then only become a rank with the same value.
+- A *placeholder* is the process that a shell waits for while its program restarts.
 """

@@ -41,7 +41,7 @@ class Exited(_Request, frozen=True):
     """A placeholder's program has ended. The answer may take as long as an outage.
 
     Attributes:
-        is_wanted: Its parent has sent it a signal to end.
+        is_wanted: A process other than the launcher, such as its shell, has signalled it to end.
     """
 
     code: int

@@ -127,7 +127,7 @@ class Suspected(Struct, frozen=True, tag=True):
 
 
 class WentPlain(Struct, frozen=True, tag=True):
-    """A worker trains as the plain command would, without its unfinished run, as ordered."""
+    """A worker has obeyed a step-down: it trains without its unfinished run."""
 
 
 class TrialBegins(Struct, frozen=True, tag=True):
@@ -178,9 +178,9 @@ class Paced(Struct, frozen=True, tag=True):
 
 
 class Fits(Struct, frozen=True, tag=True):
-    """The world sizes at which the job keeps its global batch, or none if all do.
+    """The world sizes at which the job keeps its global batch. `sizes` is empty if all do.
 
-    If one `is_required`, it cannot run at any other.
+    With `is_required`, the job cannot run at any other size.
     """
 
     sizes: tuple[int, ...] = ()
@@ -396,12 +396,14 @@ class Conditions(Struct, kw_only=True):
     Attributes:
         id: Names the launch. It is equal on all nodes and in all automatic restarts.
         round: Names this start of the workers, on all nodes.
+        keeps_survivors: It replaces only the lost ranks (`--survivors stay`).
         is_supervised: It runs all ranks, and is started again if it dies. Its workers then commit
             their step.
         is_undecided: Whether this Slurm task is a job of its own is not known yet.
         is_forming: It is meeting the supervisors of the other copies of its command.
         variables: The round's variables, if the platform has given the command its ranks.
         refused: A run that another Slurm task has asked for first.
+        faults: What workers have reported with `Fault`.
         has_spares: A slow device or node could be replaced.
         standbys: Whether the hot standbys still run their set-up. "none" if nobody asked for any.
         moves_ranks: It can tell bad hardware from bad data, so the workers skip no step but

@@ -91,6 +91,7 @@ class StopRequest:
         self._outlives_launcher = False
         self._listening = False
         self._is_passing_on = False
+        # The script's handlers by signal: those from before `install`, and those set since.
         self._previous: dict[int, Any] = {}
         self._later: dict[int, Any] = {}
         self._evaluation: tuple[float, Callable[[], int]] | None = None
@@ -210,11 +211,16 @@ class StopRequest:
 
     @property
     def _is_orphan(self) -> bool:
+        """Whether the stop signal has come from the kernel, because the launcher has died."""
         return self._outlives_launcher and str(os.getppid()) != environment("UNBROKEN_LAUNCHER_PID")
 
     def exit(self, report: Callable[[str], None] | None, step: int) -> NoReturn:
-        """Raise SystemExit: with 0 if our launcher reports the stop, and else with 128 + n. After
-        Ctrl-C, raise KeyboardInterrupt instead if the script has a handler for it.
+        """End the worker after a stop, by raising one of these:
+
+        - KeyboardInterrupt after Ctrl-C, if the script has a handler for it
+        - SystemExit with 128 + n without our launcher, or if this worker has got a signal for which
+          the launcher replaces it
+        - SystemExit with 0 otherwise, because our launcher reports the stop
 
         `report`, if given, gets what the user would not learn from a launcher.
         """

@@ -4,6 +4,9 @@ A rank writes that file only when the exception reaches the top of the script. A
 blocks, such as `finally: dist.barrier()`, prevents that. And the ranks that a script starts itself
 share one worker, whose file tells only of the parent. `cluster/launcher/rank_ends.py` has the
 launcher's part.
+
+An error is *fatal* if no handler is going to recover from it. It is *hearsay* if it probably only
+follows from another rank's failure, as a collective's timeout does.
 """
 
 from __future__ import annotations
@@ -88,7 +91,7 @@ def tell_last_error(error: BaseException) -> None:
     if own.rank is None:
         return
     with contextlib.suppress(Exception):
-        # A collective in its clean-up may have failed.
+        # A collective may have failed in the clean-up after the real error. Report that one then.
         cause = _fatal(with_context(error)) if _is_hearsay(error) else None
         own.left_by = _tell(cause or error, is_fatal=True)
 

@@ -178,6 +178,10 @@ def join_job(launch: Launch, rank: int) -> None:
 
 
 def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process:
+    """Collect the facts that `LaunchRecord` needs. A child gets its parent's names and seed.
+
+    `program` and `command` are digests that name the record: in the run folder, and on this node.
+    """
     attachment = attachment_in_force()
     arguments = [word for word in argv[1:] if not _RANK_ARGUMENT.fullmatch(word)]
     directory = "" if attachment is None else next_directory(attachment)
@@ -236,7 +240,11 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
 
 
 def _must_see_outputs(launch: Launch) -> bool:
-    """Return True if the program has to resume by itself, or if a file cannot be hidden."""
+    """Return True if a repeated set-up must see the outputs that a restart usually hides from it.
+
+    That is so if the program has to resume from its own checkpoint, or if the hooks that hide files
+    are turned off.
+    """
     hooks = {part.name for part in launch.step_downs if part.level == "hook"}
     has_run = bool(launch.runs) and all(part.level != "snapshots" for part in launch.step_downs)
     return not hooks.isdisjoint(("file_opens", "file_view")) or (not has_run and must_resume())
@@ -276,7 +284,10 @@ def _without_additions(arguments: list[str], parent_digests: Sequence[str]) -> l
 
 
 def _has_delegated(link: str, num_trained_before: int) -> bool:
-    """In a parallel sweep, the training that has ended may be another program's."""
+    """Return True if this process has not trained, but a program that it has started has.
+
+    The launcher's count is not enough: in a parallel sweep, another program may have raised it.
+    """
     if has_trained() or _num_trained(link) <= num_trained_before:
         return False
     return not own_placeholder() or ask(link, Delegating()).has_trained

@@ -80,7 +80,11 @@ def _clear(owner: Any, name: str) -> None:
 
 @functools.cache
 def _cached_answers(kind: Any) -> frozenset[str]:
-    """Return the attributes that a class sets from a clock or a file, and stops its trainer by."""
+    """Return the attributes that a class sets from a clock or a file, and stops its trainer by.
+
+    An example is `self.is_late = time.time() > limit`, if a method that uses `should_stop` reads
+    `is_late`, by itself or through a method that it calls.
+    """
     methods = {
         name: inspect.unwrap(method).__code__
         for base in reversed(kind.__mro__)

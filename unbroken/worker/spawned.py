@@ -103,9 +103,13 @@ def _hooks_for(process: Any) -> Iterator[None]:
 class _Child:
     """The target of a child process.
 
-    It is a class so that `multiprocessing` can send it to a new interpreter. It `is_helper` if its
-    parent is a rank, which may outlive its error. It `may_become_rank` if its parent has not begun
-    to train, as with the bare `Process` of PyTorch's tutorial.
+    It is a class so that `multiprocessing` can send it to a new interpreter.
+
+    Attributes:
+        is_rank: `torch.multiprocessing.spawn` has started it.
+        is_helper: Its parent is a rank. That rank may outlive its error, so it reports none.
+        may_become_rank: Its parent has not begun to train, as with the bare `Process` of PyTorch's
+            tutorial.
     """
 
     target: Callable[..., Any]
@@ -205,6 +209,7 @@ def _fail_with_ranks(spawn: Any, is_attached: bool) -> None:
                 tell(RankExited(error.error_index, error.exit_code, error.error_pid))
             if not is_attached:
                 raise
+            # The script may catch a rank's own `sys.exit(n)`. Our exits leave an error file.
             is_request = os.path.isfile(environment("TORCHELASTIC_ERROR_FILE"))
             if error.exit_code > 0 and error.exit_code != HANG_EXIT_CODE and not is_request:
                 raise

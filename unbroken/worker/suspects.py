@@ -10,6 +10,9 @@ There are three kinds of evidence:
 
 The launcher then tries a restart without that part (`core/restarts/step_down.py`), so a wrong
 suspicion costs two restarts, and nothing else.
+
+A *part* is a `StepDown`, such as one hook, the data position, or all snapshots of a run. A *row* is
+a hook's declaration in `patching/table.py`.
 """
 
 from __future__ import annotations
@@ -167,6 +170,10 @@ def report_suspect(
 
 
 def _may_do_without(part: StepDown, directory: str, if_unprotected: str | None) -> bool:
+    """Return True if the launcher may restart without this part, and need not ask the user.
+
+    It may give up the run itself only before a step has finished.
+    """
     if part == SHORTCUTS:
         return True
     if (if_unprotected or early_choice("run", "if_unprotected")) == "stop" or trial_in_force():
@@ -200,7 +207,8 @@ def suspect_by_traceback(
         return
     training = nearest_training()
     directory = directory or ("" if training is None else training.directory)
-    # A script that has asked for a run by itself must not lose it for a feature that it can drop.
+    # An unsupported feature may cost only an attached training its run. A script that has asked for
+    # a run by itself can drop the feature instead.
     is_waived = has_trained() and may_train_plain(directory)
     if not directory or (is_unsupported and not is_waived):
         return

@@ -133,6 +133,7 @@ def _branch(training: Training) -> tuple[str, Head]:
 
 
 def _branch_id(training: Training) -> str:
+    """Return a name that differs for each branch, and is equal at all its starts."""
     directory, head = _branch(training)
     if head.lineage == MAIN:
         return head.run

@@ -192,6 +192,10 @@ def module_of(target: str) -> ModuleType:
 
 
 def _apply(target: str, name: str, module: ModuleType, *, is_needed: bool) -> None:
+    """Call the function that `target` names with `module`, and only warn if that fails.
+
+    Unless `is_needed`, there is no warning if this Python cannot import the function.
+    """
     where, _, function = target.partition(":")
     try:
         patches = module_of(target)

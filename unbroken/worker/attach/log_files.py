@@ -5,6 +5,10 @@ A job that fails at step 120 and resumes from step 100 would log 20 steps twice.
 keeps what the earlier starts have logged, and leaves out the values that are there already. A log
 is identified without the time in its path, because a restart may reach its folder through a link
 whose name has a later time.
+
+A `choice` is a value that earlier starts have stored (`remembered.py`). A log's *position* is the
+number of its values that belong to the code that has run, and each snapshot holds it. A *history*
+is one branch of the run, or what follows a rollback (`history.py`).
 """
 
 from __future__ import annotations

@@ -19,8 +19,12 @@ class LoggedValues:
 
     A value whose step is there already is usually a repeat, even if noise has changed it. But a
     script may count its steps from 0 in each epoch. So only the values after the snapshot can come
-    again. Nothing is a repeat any more once the log's last value has come again, or a series has
-    gone past its last step, has begun again, or has a new value at a step that it reuses.
+    again, and the repeats end for all series as soon as one of these happens:
+
+    - The log's last value comes again.
+    - A series goes past its last logged step.
+    - A series that has used each step once goes back to a lower step.
+    - A series that reuses its steps has a new value at one of them.
 
     Attributes:
         position: How many of the log's values belong to the code that has run. A snapshot holds it.

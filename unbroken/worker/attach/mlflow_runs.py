@@ -34,7 +34,8 @@ class _ContinuedRun:
     """What earlier starts have logged to an MLflow run.
 
     Attributes:
-        parameters: Their names. MLflow refuses a second value, and the start time has one.
+        parameters: The names of the logged parameters. They are not logged again, because MLflow
+            refuses another value, and one such as the start time differs at each start.
     """
 
     def __init__(self, client: Any, run_id: str, *, is_new: bool = False) -> None:
@@ -49,9 +50,10 @@ class _ContinuedRun:
         self._first_ms = 0
 
     def has_metric(self, key: str, value: Any, step: int | None, time_ms: int | None) -> bool:
-        """Return True if an earlier start of this history has logged the metric at this step.
+        """Return True if an earlier start has logged the metric at this step.
 
-        Never left out are a metric without a step, which has step 0 each time, and those of
+        Only metrics since the last branch or rollback count (`history.py`). Two kinds are always
+        new: a metric without a step, which has step 0 each time, and the "system/" metrics of
         MLflow's monitor, which counts its samples from 0 in each process.
         """
         if REPEATING.is_set():

@@ -41,6 +41,7 @@ from unbroken.worker.rank_errors import note_rank, tell_last_error
 _ENDING = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT}
 _FORWARDED = {*_ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH}
 _TRAINS = signal.SIGURG
+"""The program sends this to its placeholder when it begins to train (`announce_training`)."""
 _AWAITED = {*_FORWARDED, _TRAINS, signal.SIGCHLD}
 
 USED_UP = (
@@ -165,6 +166,7 @@ def _wait(child: int, launcher: int) -> tuple[int, bool]:
             _set_title("unbroken: placeholder")
         elif info.si_signo in _FORWARDED:
             is_wanted |= info.si_signo in _ENDING and info.si_pid != launcher
+            # A signal that the program sends to its parent is meant for the placeholder's parent.
             os.kill(os.getppid() if info.si_pid == child else child, info.si_signo)
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             if ended[0] == child:

@@ -3,7 +3,7 @@
 A pool of `multiprocessing` hands out its tasks in any order, and a search with a database gives a
 restart new trials. The order therefore cannot tell which run folder a task had before. Instead, a
 task is known by the arguments of the script's functions on its stack: with `pool.map(train,
-seeds)`, by its seed.
+seeds)`, by its seed. A *trial* is here one training of a search, such as Optuna's.
 """
 
 from __future__ import annotations
@@ -48,9 +48,10 @@ class Task(NamedTuple):
 
 def current_task() -> Task | None:
     """Describe a search's trial, or a child that trains by itself. Otherwise return None."""
-    # A fork has its parent's frames too.
+    # A fork has its parent's frames too, beyond the `_bootstrap` of `multiprocessing`.
     stack = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     frames = list(takewhile(lambda frame: frame.f_code.co_name != "_bootstrap", stack))
+    # The frames inside the search's call. Without a search, these are all frames.
     of_trial = list(takewhile(lambda frame: _package(frame) not in _SEARCHES, frames))
     multiprocessing = sys.modules.get("multiprocessing")
     is_child = multiprocessing is not None and multiprocessing.parent_process() is not None

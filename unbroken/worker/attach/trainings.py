@@ -3,6 +3,10 @@
 A script may pretrain and then fine-tune, for example. The patch of a trainer runs each of them
 inside `training`, which yields the folder. The outermost launcher numbers the trainings: see
 `same_training/numbering.py`.
+
+A training has an *index* in its program, from 0, and a *number* in the whole command, from 1. The
+`Attachment` says how this process was started. With `is_rank`, a launcher has started it as a rank.
+With `is_managed`, a framework such as Ray has. Otherwise it is a program of the command.
 """
 
 from __future__ import annotations
@@ -160,7 +164,10 @@ def _with_link(attachment: Attachment) -> Attachment:
 def _next_place(
     attachment: Attachment, *, begins: bool = False, task: Task | None = None
 ) -> attached_link.Answer:
-    """Return how many trainings of this program precede the next one, and that one's number."""
+    """Ask the launcher for the index and the number of this program's next training.
+
+    With `begins`, the training takes that number. Otherwise the caller only looks ahead.
+    """
     attachment = _with_link(attachment)
     index = _last_number
     if index is None and attachment.is_rank:

@@ -2,7 +2,7 @@
 
 A restart runs `wandb.init` again, which would open a second run. The patch reopens the run of this
 branch instead, and leaves out the rows that it has already. If W&B refuses that run, the call goes
-ahead as the script wrote it.
+ahead as the script wrote it. A *history* is one branch, or what follows a rollback (`history.py`).
 """
 
 from __future__ import annotations
@@ -65,10 +65,11 @@ def _choice(given: dict[str, Any]) -> BranchChoice | None:
 
 
 def _open(init: _Init, given: dict[str, Any], earlier: str | None) -> Any:
+    """Call `wandb.init` with the `given` arguments, and with an `earlier` start's id if any."""
     own_id = given.get("id") or environment("WANDB_RUN_ID")
     resume = given.get("resume") or environment("WANDB_RESUME")
-    # A script may derive its id from the time, so the earlier one counts even if it gives one. With
-    # "must", it names a run that exists.
+    # The earlier id replaces the script's own, which may be derived from the time. The exception is
+    # `resume="must"`, with which the script names a run that exists.
     if earlier is not None and not (own_id and resume == "must"):
         try:
             return init(**given | _with_id(earlier))

@@ -67,8 +67,8 @@ class Import(Struct, kw_only=True):
     Attributes:
         modules: The imported module, then those that it loaded in turn, in the order in which they
             began.
-        environments: A checksum of each environment variable, again after each change. The values
-            may be secret.
+        environments: The environment at the start, and again after each change. It has only a
+            checksum of each value, because values may be secret.
     """
 
     modules: list[Loaded] = []
@@ -208,8 +208,9 @@ class _Recorder:
             file.write(msgspec.json.encode(line) + b"\n")
 
     def _unseeded_now(self) -> tuple[str, ...]:
-        """Name the generators whose state follows, by draws alone, from the entropy that they had
-        when first seen.
+        """Name the global generators that nothing has seeded since they were first seen.
+
+        Draws alone must lead from the state at that time to the present one.
         """
         keys = twister_keys()
         for name in keys.keys() - self._unseeded.keys():

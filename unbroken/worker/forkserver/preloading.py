@@ -84,7 +84,7 @@ class _Seen(NamedTuple):
 _seen: dict[str, _Seen] = {}
 _skipped: set[str] = set()
 _need_rank: list[Import] = []
-"""A server passes these three on to its successors.
+"""A server passes these three on to its successors, the forks that add more imports (`server.py`).
 
 Once a module has been skipped for reading LOCAL_RANK, `_need_rank` collects all skipped imports.
 """
@@ -165,12 +165,14 @@ def repeat_safe(
         # Out of its context, a module may raise an error that the worker would never see.
         if offence.reason and (failed in outermost or not offence.has_raised):
             reasons[offence.stack[-1]] = offence.reason
+        # What a skipped library has loaded in the worker may be safe, so try that next.
         rest = (
             [*_dependencies(failed), *names[num_safe + 1 :]]
             if failed in outermost
             else names[num_safe + 1 :]
         )
         waiting = [name for name in rest if name in outermost or not _is_skipped(name)]
+    # A module that only reads LOCAL_RANK is not reported. A standby imports it (`repeat_as`).
     by_rank = [
         name
         for name, reason in reasons.items()

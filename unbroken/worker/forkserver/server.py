@@ -9,7 +9,8 @@ processes are forked in advance, so a restart does not wait for the forks either
 
 An import cannot be undone. To add the libraries that the workers turn out to use, the server
 therefore forks a successor, which imports them while this server stays available. The launcher
-switches to the successor only if it is still safe to fork.
+switches to the successor only if it is still safe to fork. An import that makes a process unsafe is
+said to *spoil* it. `_serve` handles the launcher's requests: `Order`, `StandBy`, `Extend`, `Park`.
 """
 
 from __future__ import annotations
@@ -531,7 +532,10 @@ def _take_streams(order: Order) -> None:
 
 
 def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | None = None) -> None:
-    """Run the order as a newly started `python -m unbroken.worker` would."""
+    """Run the order as a newly started `python -m unbroken.worker` would.
+
+    `on_interrupt` is the worker's handler of SIGINT. `park`, if given, makes it a hot standby.
+    """
     # A frozen object would outlive the interpreter, and Triton would report it as a leak.
     atexit.register(gc.unfreeze)
     signal.signal(signal.SIGINT, on_interrupt)
@@ -547,8 +551,8 @@ def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | N
         early_environment.watch(order.argv)
     if park is None:
         script.start_agent_early(order.argv)
-    # The record seeds the generators. It begins before the import log, which must not take that for
-    # the script's seeding. After an error, `script.main` tries again and reports it.
+    # The launch record seeds the generators. It begins before the import log, which must not take
+    # that for the script's seeding. After an error, `script.main` tries again and reports it.
     with contextlib.suppress(UnbrokenError):
         recording.begin(
             order.argv[1:] if order.argv[0] == "-m" else order.argv, is_standby=park is not None

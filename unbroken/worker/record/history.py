@@ -16,6 +16,8 @@ E = TypeVar("E", bound=Entry)
 class History:
     """The lines of the rounds before this one, oldest first, since the launch that created the run.
 
+    A *round* is one start of the workers, and a *line* one entry with its round and its rank.
+
     Args:
         lines: The stored lines, in any order of rounds. A line may appear twice.
         launch: The id of this launch.
@@ -80,7 +82,10 @@ class History:
 
     @property
     def has_failed_set_up(self) -> bool:
-        """Whether the last start was a repeat, and has ended before it opened a run."""
+        """Whether the last start was of this launch, and has ended before it opened a run.
+
+        It is False if that start was the first of all.
+        """
         rounds = list(dict.fromkeys(line.round for line in self.lines))
         opened = [line for line in self.lines if isinstance(line.entry, Opened)]
         if len(rounds) <= 1 or self._starts[rounds[-1]].launch != self.launch:

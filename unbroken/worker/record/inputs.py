@@ -3,6 +3,9 @@
 If a person edits `train.py` or `config.yaml` while the job runs, a restart must not train with the
 edit. The record therefore keeps the content of such a file, which is then called *held*. Other
 inputs, such as data files, are only compared, so that a change can be reported.
+
+A file is *polled* if the job reads it again in its loop, or finds it changed during its set-up. Its
+changes are expected, so they are not reported. `entries.py` defines a *section*.
 """
 
 from __future__ import annotations
@@ -136,6 +139,8 @@ class Inputs:
             if seen.is_held and has_changed(seen):
                 self._note_polled(path, section)
         elif self.has_room_for(path) and not is_credential_file(path):
+            # A settings file is held if it is older than the launch. A newer settings file and an
+            # older data file are only compared. A newer data file is not recorded.
             is_settings = path.endswith(SETTINGS) and self._num_settings < MAX_SETTINGS_FILES
             is_older = _modified_s(path) < self._started_s
             if is_settings:

@@ -1,4 +1,12 @@
-"""The launch record of one process: what it replays from earlier starts, and what it adds."""
+"""The launch record of one process: what it replays from earlier starts, and what it adds.
+
+Say that a set-up reads `config.yaml`, draws an unseeded split and names a folder after the time.
+`LaunchRecord` loads the `History` of earlier starts, from which a restart gets the same file
+(`Inputs`), the same `seed` and the same name (`Timestamps`). It writes new entries to `Storage`.
+
+The *private* copy of the record is on this node, and the *shared* one in the run folder. A *round*
+is one start of the workers, and a *launch* all rounds of one `unbroken run`.
+"""
 
 from __future__ import annotations
 
@@ -228,6 +236,7 @@ class LaunchRecord:
         self.is_changed = self._is_changed or bool(has_edits) or process.allowed == EVERYTHING
 
     def _take_earlier_place(self) -> None:
+        """If a platform starts each rank, take the seed and rank that this copy had (`Placed`)."""
         places = {(one.copy, one.first_rank): one for one in self.history.entries(Placed)}
         if self.process.copy is None or not self.history.last_launch:
             return
@@ -250,6 +259,7 @@ class LaunchRecord:
                 shared = self.storage.read_shared()
         in_private = {(line.round, line.rank) for line in private}
         lines = private + [line for line in shared if (line.round, line.rank) not in in_private]
+        # A requeued job continues the first launch of its Slurm job.
         if self.process.is_requeued and self.process.is_attached:
             starts = [
                 line.entry

@@ -312,6 +312,7 @@ class Storage:
             self._shared_bytes += data.rfind(b"\n") + 1
 
     def _worth_sharing(self, lines: list[Line]) -> list[Line]:
+        """Drop what rank 0 shares for all. Of its inputs, another rank adds only held files."""
         if self.rank == 0:
             return lines
         lines = [
@@ -329,6 +330,7 @@ class Storage:
         ]
 
     def _share_contents(self, tier: Tier, lines: list[Line]) -> None:
+        """Share the contents that these lines refer to, except those that may be secret."""
         versions = {
             line.entry.version
             for line in lines

@@ -4,7 +4,8 @@ A peer may wait for days at an earlier line, as rank 0 does before it starts a t
 collective would time out, and NCCL's kernel would spin on the job's device until then.
 
 A barrier also orders the ranks' files, so the standbys exchange the paths that they have made.
-As a worker does, each learns those of its own node and of the first ranks, whichever group meets.
+Like a worker, each standby learns the paths of its own node and of the job's first ranks
+(`MAX_RANKS_READ`), even if those ranks are not in the collective's group.
 """
 
 from __future__ import annotations
