@@ -132,7 +132,7 @@ def _unpack(packed: Any) -> Any:
                 else table
             )
         case ["array", dtype, shape, raw]:
-            return np.frombuffer(raw, dtype).reshape(shape).copy()[()]
+            return np.ndarray(shape, dtype, raw).copy()[()]
         case ["tensor", dtype, shape, device, raw]:
             flat, kind = torch.from_numpy(_unpack(raw)), tensors.DTYPES[dtype]
             return (flat.view(kind) if len(flat) else flat.to(kind)).view(shape).to(device)

@@ -56,6 +56,7 @@ It cannot derive that during a training, which hides the attachment from its chi
 
 _RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")
 _SHELLS = ("bash", "sh", "dash", "zsh")
+_SHELL_OPTION = re.compile(r"[-+][^-cs]+|--\w+")
 _MAX_ARGUMENT_BYTES = 100_000
 _MKDIR = """#!/bin/sh
 for word; do [ -n "$(ls -A -- "$word" 2>/dev/null)" ] && exec {real} -p "$@"; done
@@ -324,9 +325,9 @@ def recorded_command(argv: list[str]) -> list[str]:
 
     Raises Refused if none can.
     """
-    has_shell = os.path.basename(argv[0]) in _SHELLS
-    script, *arguments = (argv[1:] if has_shell else argv) or [""]
-    is_script = has_shell or script.endswith(".sh")
+    shell = _shell_with_options(argv)
+    script, *arguments = argv[len(shell) :] or [""]
+    is_script = bool(shell) or script.endswith(".sh")
     if is_script or attachment_in_force() is not None:
         begin(argv)
     record = launch_record()
@@ -342,8 +343,20 @@ def recorded_command(argv: list[str]) -> list[str]:
         raise Refused(NOT_AVAILABLE.format(path=script))
     text = os.fsdecode(content)
     first_line = text.partition("\n")[0]
-    shell = argv[:1] if has_shell else first_line.removeprefix("#!").split()
-    return [*shell, "-c", text, script, *arguments]
+    return [*(shell or first_line.removeprefix("#!").split()), "-c", text, script, *arguments]
+
+
+def _shell_with_options(argv: list[str]) -> list[str]:
+    """Return the words before the script, as `bash -euo pipefail`, or none without a shell.
+
+    They end at `-c`, which is then taken for a script that does not exist.
+    """
+    if os.path.basename(argv[0]) not in _SHELLS:
+        return []
+    end = 1
+    while end < len(argv) and _SHELL_OPTION.fullmatch(argv[end]):
+        end += 2 if argv[end][1] != "-" and argv[end][-1] in "oO" else 1
+    return argv[:end]
 
 
 def _let_mkdir_succeed(folder: Path) -> None:

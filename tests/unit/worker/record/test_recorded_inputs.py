@@ -185,6 +185,17 @@ def test_a_shell_script_that_continues_a_run_may_create_its_output_folder_again(
         subprocess.run(command, check=True)
 
 
+@pytest.mark.parametrize("flags", [[], ["-x"], ["-euo", "pipefail"], ["--norc", "-O", "extglob"]])
+def test_a_restart_runs_the_first_content_of_a_shell_script(job, monkeypatch, flags):
+    monkeypatch.setenv("PATH", os.environ["PATH"])
+    for text in ("echo first", "echo edited"):
+        Path("job.sh").write_text(text)
+        with job.start():
+            command = recorded_command(["bash", *flags, "job.sh", "-c"])
+            job.train()
+    assert command == ["bash", *flags, "-c", "echo first", "job.sh", "-c"]
+
+
 def test_unseeded_draws_repeat_on_each_rank_and_secrets_do_not(job):
     drawn, unique = [], []
     for how in (
