@@ -1,11 +1,17 @@
-"""Copies of a node's slots on its local disk, which outlive the agent and a reboot.
+"""Keep copies of a node's slots on its local disk, where they outlive the agent and a reboot.
+
+For example, a scheduler kills a job at step 950, and requeues it on the same nodes. The last
+checkpoint is of step 900, but each node's disk has step 940, so the job resumes from there.
+`agent/local_tier.py` is the caller. Each agent locks one directory:
 
     FOLDER/unbroken-UID/RUN-FIRST_RANK/
-        NONCE-STEP.json     a `Listing`, written last
-        *.slot              slots, byte for byte
+        NONCE-STEP.json             a `Listing` of a snapshot's files, written after them
+        rank-RANK-NONCE-STEP.slot   a rank's slot, byte for byte
+        frozen-RANK-HASH.slot       that rank's frozen tensors, which several snapshots share
+        copy-RANK-....slot          this node's copy of the pieces of a rank on another node
 
-An agent locks one such directory. The files are a cache: what cannot be read is deleted, and the
-restore verifies each piece as it does in memory.
+NONCE is a random name of the snapshot's generation. The files are a cache: a snapshot whose files
+cannot be read is passed over, and the restore verifies each piece as it does in memory.
 """
 
 from __future__ import annotations
@@ -43,12 +49,12 @@ _CHUNK_BYTES = 64 << 20
 
 
 class Listing(Struct, frozen=True):
-    """The files of one snapshot.
+    """The files of one snapshot. A snapshot counts only while its listing exists.
 
     Attributes:
-        nonce: The nonce of its generation, so that no other run or generation can use it.
-        own: The slot of each rank of the node, with that of its frozen tensors or "".
-        copies: The parts of other nodes, each with its slots.
+        nonce: The random name of its generation, so that no other run or generation can use it.
+        own: For each rank of the node, the file of its slot, and that of its frozen tensors or "".
+        copies: For each other node of which this node has a copy, its ranks and the copy's files.
     """
 
     id: SnapshotId
@@ -71,6 +77,8 @@ class Found(NamedTuple):
 
 
 class _Content(NamedTuple):
+    """A file that is yet to be written. `write` fills the descriptor that it gets."""
+
     size_bytes: int
     write: Callable[[int], None]
 
@@ -91,7 +99,7 @@ class LocalDisk:
     def __init__(self, folder: str, run: str, first_rank: int) -> None:
         self._top = _private_directory(Path(folder, f"unbroken-{os.geteuid()}"))
         self.path, self._lock = _claim(self._top, run, first_rank)
-        self._written: set[str] = set()
+        self._written: set[str] = set()  # the files of this object that still exist
         self._remove_others(unix_time(SystemClock()) - ABANDONED_S)
 
     @property
@@ -106,19 +114,25 @@ class LocalDisk:
         slots: Sequence[Slot],
         copies: Mapping[SnapshotPart, MemorySource],
     ) -> int:
-        """Store a snapshot beside the one before it, and return the bytes written.
+        """Store a snapshot, and return the bytes written.
 
-        Raises OSError or UnbrokenError, and leaves no part of it then.
+        The newest earlier snapshot stays, and all others are deleted first. On OSError or
+        UnbrokenError, no file of the new one is left.
+
+        Args:
+            slots: The slots of this node's ranks, and those of their frozen tensors.
+            copies: This node's copies of other nodes' parts of the snapshot.
         """
+        # A stamp says which snapshot a slot holds. It is read again once the files are written.
         stamps = [slot.stamp for slot in slots]
         listing, contents = _plan(snapshot, nonce, slots, copies)
         kept = [one for one in self._listings() if one.nonce == nonce and one.id < snapshot][:1]
         self._retain(kept, also=contents.keys() & self._written)
-        missing = {name: one for name, one in contents.items() if name not in self._written}
-        num_bytes = sum(one.size_bytes for one in missing.values())
+        unwritten = {name: one for name, one in contents.items() if name not in self._written}
+        num_bytes = sum(one.size_bytes for one in unwritten.values())
         try:
             self._require_room(num_bytes)
-            for name, content in missing.items():
+            for name, content in unwritten.items():
                 self._create(name, content.write)
             if stamps != [slot.stamp for slot in slots if slot.is_ready]:
                 return num_bytes  # a restart has discarded the snapshot meanwhile
@@ -152,7 +166,11 @@ class LocalDisk:
         os.close(self._lock)
 
     def _open(self, listing: Listing, frozen: dict[str, Slot]) -> Found | None:
-        """Open a snapshot. If this node's own slots cannot be read, leave out its copies too."""
+        """Open a snapshot, or return None if this node's own slots cannot be read.
+
+        A copy that cannot be read is left out. `frozen` has the frozen slots that are open already,
+        by file name, and gets the new ones.
+        """
         try:
             with contextlib.ExitStack() as undo:
                 own = [undo.enter_context(self._slot(name)) for name, _ in listing.own]
@@ -171,6 +189,7 @@ class LocalDisk:
         return Found(listing.id, pairs, copies)
 
     def _slot(self, name: str) -> contextlib.closing[Slot]:
+        """Open a file as a slot, and verify its index. Nothing stays open after an error."""
         fd = os.open(self.path / os.path.basename(name), os.O_RDWR | os.O_CLOEXEC)
         with contextlib.ExitStack() as undo:
             undo.callback(os.close, fd)
@@ -190,8 +209,10 @@ class LocalDisk:
         return sorted(found, key=lambda one: one.id, reverse=True)
 
     def _retain(self, listings: Sequence[Listing], also: Iterable[str] = ()) -> None:
+        """Delete all files except `listings`, the files that they name, and those in `also`."""
         needed = set(also).union(map(_name_of, listings), *(one.files for one in listings))
         self._written &= needed
+        # Listings go first, so that a crash leaves none that names a deleted file.
         for path in sorted(self.path.iterdir(), key=lambda path: path.suffix != ".json"):
             if path.name not in needed:
                 path.unlink()
@@ -209,6 +230,7 @@ class LocalDisk:
             )
 
     def _remove_others(self, before_s: float) -> None:
+        """Delete the directories that no agent has locked, unless they changed after `before_s`."""
         for path in self._top.iterdir():
             with contextlib.suppress(OSError):
                 if path.stat().st_mtime < before_s and (fd := _lock(path)) is not None:
@@ -216,8 +238,10 @@ class LocalDisk:
                     os.close(fd)
 
     def _create(self, name: str, write: Callable[[int], None]) -> None:
-        """An older file of this name may be mapped, so it is replaced and not overwritten."""
-        fd, partial = tempfile.mkstemp(dir=self.path)
+        """Write a file and sync it. An older file of this name may be mapped, so it is replaced and
+        not overwritten.
+        """
+        fd, temporary = tempfile.mkstemp(dir=self.path)
         try:
             write(fd)
             os.fsync(fd)
@@ -225,7 +249,7 @@ class LocalDisk:
                 os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         finally:
             os.close(fd)
-        os.replace(partial, self.path / name)
+        os.replace(temporary, self.path / name)
         self._written.add(name)
 
 
@@ -242,10 +266,12 @@ def _plan(
     contents: dict[str, _Content] = {}
 
     def add(kind: str, rank: int, hashes: Iterable[bytes] | None, content: _Content) -> str:
+        """Add a file, and return its name, which comes from `hashes` or else from the step."""
         version = f"{nonce}-{snapshot.step}" if hashes is None else checksum(b"".join(hashes)).hex()
         contents[name := f"{kind}-{rank}-{version}.slot"] = content
         return name
 
+    # `slot.stamp[2]` is the slot's rank.
     frozen = {}
     for slot in {slot.frozen_id: slot for slot in slots if slot.frozen_id}.values():
         hashes = (one.checksum for one in slot.hashes(slot.index()))
@@ -279,6 +305,7 @@ def _copy_of(slot: Slot) -> _Content:
 
 
 def _slot_of(snapshot: SnapshotId, rank: int, pieces: Sequence[Staged]) -> _Content:
+    """Lay out the pieces of a peer's rank as a slot, so that they are read like any other."""
     placed, offset = [], 0
     for one in pieces:
         placed.append(Placed(piece=one.piece, offset=offset, size_bytes=len(one.data)))
@@ -334,6 +361,11 @@ def _private_directory(path: Path) -> Path:
 
 
 def _claim(top: Path, run: str, first_rank: int) -> tuple[Path, int]:
+    """Lock a directory of this run, and return it with the lock's descriptor.
+
+    The directory of `first_rank` is tried first, then the run's others, and then a new one. If
+    another agent locks the new one first, the search begins again.
+    """
     own = top / f"{run}-{first_rank}"
     for path in sorted(top.glob(f"{run}-*"), key=lambda path: path != own):
         if (fd := _lock(path)) is not None:

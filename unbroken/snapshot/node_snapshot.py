@@ -94,9 +94,12 @@ class NodeSnapshot:
     """
 
     def __init__(self, slots: Sequence[Slot]) -> None:
+        # Which snapshot each slot holds now, for `is_intact`.
         self._slots = {slot: slot.stamp for slot in slots}
+        # By rank: the pieces whose bytes are in its slots, and all pieces that it has.
         self._stored: dict[int, dict[_Listed, Staged]] = defaultdict(dict)
         self._listed: dict[int, list[_Listed]] = {}
+        # By `SlotIndex.stage`: ranks that must have the same unsharded logical pieces.
         self._stages: dict[int, set[int]] = defaultdict(set)
         steps = set()
         for slot in slots:
@@ -175,7 +178,8 @@ class NodeSnapshot:
 
     @cached_property
     def _logical(self) -> tuple[list[_Listed], list[dict[int, _Listed]]]:
-        """The logical pieces that are equal on all ranks, and all other logical pieces by rank.
+        """The logical pieces that are equal on all ranks, and for each other one, every rank's
+        version of it. Those are shards, pieces that some ranks lack, and diverged replicas.
 
         Most pieces are of the first kind, which sets find without a Python call for each.
         """

@@ -53,7 +53,8 @@ class Layouts:
     ) -> ShardMap:
         """Return the map of a snapshot, with the holders numbered by their position.
 
-        `like` is the layout of this node's part.
+        `sources[i]` reads `parts[i]`. `like` is the layout of this node's part: a peer with the
+        same piece names does not send them.
         """
         ids, (last_ids, shards) = [part.layout_id for part in parts], self._last
         if all(ids) and ids == last_ids:

@@ -30,7 +30,7 @@ T = TypeVar("T")
 SharedRead = Callable[[Sequence[Entry], Sequence[int]], Iterator[tuple[Entry, memoryview, str]]]
 """Reads pieces once for all ranks of a node, from the peers at these positions among the sources.
 
-It yields each piece that it could get and verify, with its origin for `bytes_from`.
+It yields each piece that it could get and verify, with its bytes and its key in `bytes_from`.
 """
 
 LEAST_SHARED_BYTES = 1 << 20
@@ -41,7 +41,8 @@ class SnapshotReader:
     """Reads one step for one rank. The mesh that saved the step does not matter.
 
     Args:
-        sources: The parts of the step that are in memory, nearest first.
+        sources: The nodes' parts of the step that are in memory, nearest first. A *holder* of a
+            shard is the position in this list of a source that has it.
         stored: Its checkpoint, if it has one. Without it, all `sources` must answer and hold the
             whole state together.
         read_shared: Is tried before this rank reads from a peer itself.
@@ -164,7 +165,10 @@ class SnapshotReader:
                 yield pointer, self._from_any_holder(pointer, box)
 
     def _held_by_peers(self, boxes: Mapping[str, Box | None]) -> dict[tuple[int, ...], set[Key]]:
-        """Return the boxes whose nearest holder is another node, by the nearest such holders."""
+        """Return the boxes that must come from another node, grouped by the peers that hold them.
+
+        A box that has to be assembled from several shards is left out.
+        """
         found = defaultdict(set)
         for pointer, box in boxes.items():
             tiling = self._shards.tilings[pointer]
@@ -181,6 +185,9 @@ class SnapshotReader:
     def _read_all(
         self, entries: Sequence[Entry], holders: Sequence[int], *, is_shared: bool
     ) -> Iterator[tuple[Entry, Buffer]]:
+        """Read whole pieces: together with the node's other ranks if `is_shared`, and those that
+        remain from the first holder.
+        """
         left = {entry.key: entry for entry in entries}
         for entry, data, origin in self._read_shared(entries, holders) if is_shared else ():
             yield left.pop(entry.key), self._counted(origin, data)
@@ -216,6 +223,7 @@ def _origin(source: Source) -> str:
 
 
 def _first(read: Callable[[S], T], sources: Iterable[S]) -> T:
+    """Return the result of `read` for the first intact source, or raise the first Damaged."""
     errors = []
     for source in sources:
         try:

@@ -1,6 +1,13 @@
-"""The snapshot slots of this node's ranks, and the consistent cuts they contain.
+"""The agent's table of the slots on its node, and of the snapshots that they hold.
 
-Slots outlive the workers that filled them.
+The agent owns the slots, so they outlive the workers that filled them. A slot stays open while a
+cut needs it, or while it is in one of these states:
+
+- *given* to a rank, which writes its snapshots there
+- *lent* to a rescue that has found no free slot
+- *offered* to the next restore, after it was *adopted* from a file on the local disk
+
+A slot of frozen tensors stays while it is its rank's newest, or a snapshot depends on it.
 """
 
 from __future__ import annotations
@@ -71,9 +78,9 @@ class SlotTable:
 
     def __init__(self) -> None:
         self._entries: dict[int, _Entry] = {}
-        self._given: dict[int, list[int]] = {}
-        self._frozen: dict[int, Slot] = {}
-        self._newest_frozen: dict[int, int] = {}
+        self._given: dict[int, list[int]] = {}  # the numbers of each rank's slots
+        self._frozen: dict[int, Slot] = {}  # by `frozen_id`
+        self._newest_frozen: dict[int, int] = {}  # the `frozen_id` of each rank's newest
         self._ids = itertools.count(1)
         self._next = 0
         self._cpu_s = 0.0
@@ -114,14 +121,15 @@ class SlotTable:
             self._frozen[slot.frozen_id] = slot
             self._newest_frozen[rank] = slot.frozen_id
             return [slot]
-        had = sorted(
+        # Slots that hold a snapshot are reused first.
+        earlier = sorted(
             self._given.get(rank, []), key=lambda number: not self._entries[number].slot.is_ready
         )
         if request.on_disk >= num:  # the job needs the memory, so reuse only slots on disk
-            had = [number for number in had if self._entries[number].slot.is_on_disk]
+            earlier = [number for number in earlier if self._entries[number].slot.is_on_disk]
         given = [
             number
-            for number in had
+            for number in earlier
             if size_bytes
             <= self._entries[number].slot.size_bytes
             <= (request.most_bytes or math.inf)
@@ -212,8 +220,8 @@ class SlotTable:
         return found
 
     def cuts(self) -> list[MemoryCut]:
-        """Sets of READY slots of all ranks of one world, generation and step (I5); newest step
-        first.
+        """Return the snapshots of which this node has a READY slot of every rank, newest first
+        (I5).
         """
         return [cut for cut in self.partial_cuts() if len(cut.slots) == cut.world_size]
 
@@ -251,7 +259,7 @@ class SlotTable:
         ]
 
     def hold(self, cut: MemoryCut) -> bool:
-        """Pin a cut's slots. Returns False if a rank has already begun to overwrite one."""
+        """Pin a cut's slots. Returns False, and pins none, if a rank is overwriting one."""
         taken: list[Slot] = []
         for slot in self._named(cut.slots):
             if not slot.hold(cut.generation, cut.step):

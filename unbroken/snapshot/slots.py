@@ -5,9 +5,10 @@
     4096   index: JSON of a `SlotIndex`, followed by the `Hashes` of each piece
     ...    data, starting at a multiple of 4096
 
-The worker writes `state` and the agent writes `hold`. They use no lock, because either can be
-killed at any time. Each sets its own word before it reads the other's, so at least one of them
-backs off. The state is WRITING before the first byte changes and READY after the last.
+The worker sets the word `state` to WRITING before the first byte changes, and to READY after the
+last. The agent sets the word `hold` while it needs the contents, as for a checkpoint. They use no
+lock, because either can be killed at any time. Each sets its own word before it reads the other's,
+so if `Slot.claim` and `Slot.hold` race, at least one of them backs off.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ _LONG_HASH_BYTES = 1 << 20
 _FREE = 0
 _WRITING = 1
 _READY = 2
+# Positions in the header, counted in 32-bit words.
 _STATE_WORD = 5
 _HOLD_WORD = 6
 _MILESTONE_WORD = 7
@@ -198,10 +200,7 @@ class Slot:
 
     @property
     def state(self) -> State:
-        """What the header says; "draining" is READY and held by the agent.
-
-        Damaged if it says nothing sensible.
-        """
+        """The header's state. "draining" is READY and held. Raises Damaged for an unknown one."""
         state = self._words[_STATE_WORD]
         if state == _FREE:
             return "free"
@@ -247,9 +246,9 @@ class Slot:
 
     @property
     def stamp(self) -> tuple[int, int, int, int]:
-        """The snapshot's (generation, step, rank, world size), unverified.
+        """Which snapshot the slot holds: (generation, step, rank, world size).
 
-        `index` verifies them.
+        These come from the header, unverified. `index` verifies them.
         """
         generation, step, rank, world_size = self._facts()[:4]
         return generation, step, rank, world_size
@@ -398,8 +397,9 @@ class Slot:
         self._words[_STATE_WORD] = _READY
 
     def claim(self) -> bool:
-        """Give up the contents in order to write new ones; False if the agent holds them, which are
-        then untouched.
+        """Give up the contents in order to write new ones.
+
+        Returns False, and leaves the contents as they are, if the agent holds them.
         """
         before = self._words[_STATE_WORD]
         self._words[_STATE_WORD] = _WRITING
@@ -409,9 +409,7 @@ class Slot:
         return True
 
     def hold(self, generation: int, step: int) -> bool:
-        """Agent: keep these contents from being overwritten; False if they are not there (any
-        more).
-        """
+        """Agent: keep this snapshot from being overwritten. Returns False if the slot lacks it."""
         self._words[_HOLD_WORD] = 1
         if self.is_ready and self.stamp[:2] == (generation, step):
             return True
@@ -423,7 +421,7 @@ class Slot:
         self._words[_HOLD_WORD] = 0
 
     def free(self) -> None:
-        """Agent: the contents are worthless. Only when no trainer writes here."""
+        """Agent: discard the contents. Call only while no worker writes this slot."""
         self._words[_STATE_WORD] = _FREE
 
     def index(self) -> SlotIndex:
@@ -500,24 +498,26 @@ class Slot:
             self._map.close()
 
     def _facts(self) -> tuple[int, int, int, int, int, int, int, bytes]:
+        """Return the header's generation, step, rank, world size, length of the index, offset and
+        length of the data, and digest of the index.
+        """
         return _FACTS.unpack_from(self._view, _FACTS_OFFSET)
 
 
 def pick(
     slots: Sequence[Slot], is_awaited: Callable[[Slot], bool] = lambda slot: False
 ) -> Slot | None:
-    """Claim the slot to write next and discard its contents.
+    """Claim the slot to write next and discard its contents. Returns None if there is none.
 
-    Returns None if every slot is pinned, awaited or the last READY one (I4).
-
-    Empty slots are used first. The oldest READY slot is used only if another READY one remains.
+    Empty slots come first, and then the oldest READY ones. A slot is passed over if the agent holds
+    it, if `is_awaited` says that its snapshot must stay, or if it is the only READY one (I4).
     """
     return next((slot for slot in writable(slots, is_awaited) if slot.claim()), None)
 
 
 def writable(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool]) -> list[Slot]:
     """Return the slots that `pick` would try, in its order."""
-    waiting = [slot for slot in slots if not slot.is_ready and not slot.held]
+    empty = [slot for slot in slots if not slot.is_ready and not slot.held]
     ready = sorted(
         (slot for slot in slots if slot.is_ready),
         key=lambda slot: (slot.point, slot.stamp[0], slot.milestone),
@@ -525,4 +525,4 @@ def writable(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool]) -> list[
     overwritable = (
         [slot for slot in ready if not slot.held and not is_awaited(slot)] if len(ready) > 1 else []
     )
-    return [*waiting, *overwritable]
+    return [*empty, *overwritable]

@@ -67,6 +67,8 @@ class _GetOffer(Struct, tag="offer"):
 
 
 class _GetLayout(Struct, tag="layout"):
+    """Asks for a part's `Layout`. Its names are left out if they have this digest."""
+
     names_digest: str
 
 
@@ -75,12 +77,16 @@ class _GetEntries(Struct, tag="entries"):
 
 
 class _Read(Struct, tag="read"):
+    """Asks for boxes that the server verifies first, and assembles from shards if it must."""
+
     keys: Sequence[Key]
     start: int = 0
     end: int = sys.maxsize
 
 
 class _Pull(Struct, tag="pull"):
+    """Asks for pieces as they are stored. The client verifies them."""
+
     keys: Sequence[Key]
     start: int = 0
     end: int = sys.maxsize
@@ -112,7 +118,10 @@ class SnapshotServer(HttpServer):
     def _answer(
         self, verified: dict[object, set[Key]], request: bytes
     ) -> tuple[Sequence[bytes | memoryview], Callable[[], None] | None]:
-        """Answer one request. `verified` holds the pieces that were checked for this connection."""
+        """Answer one request, as `signed_http.Answer` describes.
+
+        `verified` holds the pieces that were checked for this connection.
+        """
         snapshot, rank, question = msgspec.msgpack.decode(request, type=_Request)
         if isinstance(question, _GetOffer):
             return [msgspec.msgpack.encode(self._offer(question.first_rank))], lambda: None
@@ -147,7 +156,8 @@ def _require_intact(source: MemorySource) -> None:
 class PeerSource:
     """A `Source` in another agent's memory.
 
-    It connects on demand. An address that has failed is not tried again.
+    It connects on demand, first to the agent's faster address. An address that has failed is not
+    tried again, except for the last one while its link is down (`_OUTAGE`).
     """
 
     def __init__(

@@ -1,9 +1,10 @@
 """Decide which pieces a rank stages, and copy them into a slot.
 
-Ranks of a node that hold the same tensors each copy a share. Every rank fingerprints all its
-tensors, so diverged replicas are detected. Where no rank has a replica, each copies all that it
-holds, and the checksums of the copies serve as fingerprints. That saves thousands of kernels. The
-package `snapshot` defines these terms.
+To *stage* a piece is to copy it into a slot. Eight DDP ranks on a node hold the same tensors, so
+each stages about an eighth of them. Each rank still computes a *fingerprint*, a hash on the
+tensor's own device, of all its tensors, so that diverged replicas are detected. Where no rank has a
+replica, as under FSDP, each stages all that it holds, and the checksums of the copies on the host
+serve as fingerprints. That saves thousands of kernels.
 
 A slot is hashed with XXH3 during the copy, while its bytes are in the cache. If the checksums of a
 committed snapshot still match, it has the state root that was committed. Its restore therefore need
@@ -40,10 +41,11 @@ _WRITTEN_BY_OPTIMIZER = ("parameter", "optimizer_state")
 
 
 class Replicas(NamedTuple):
-    """The ranks of this node, including this one, that hold the same `whole` tensors and the same
-    `shards`.
+    """The ranks of this node, including this one, that hold the same tensors as this rank.
 
     Attributes:
+        whole: The ranks with the same unsharded tensors.
+        shards: The ranks that also have the same shards.
         are_whole_unique: No two ranks of the job hold the same whole tensors.
         are_shards_unique: No two ranks of the job hold the same shards.
     """
@@ -196,6 +198,8 @@ class SlotLayout:
             for number, piece in frozen.items()
             if (piece.kind, piece.scope) == ("frozen", "logical") and len(replicas.of(piece)) > 1
         ]
+        # Ranks with the same `SlotIndex.stage` must list the same unsharded pieces. A rank with
+        # pieces that its replicas may lack, as under ZeRO, gets a number that no other rank has.
         stage = world_size + rank if any(self._structure[0].are_partial) else replicas.whole[0]
         self._plan = partial(plan_slot, rank=rank, world_size=world_size, stage=stage)
         self._placed: tuple[set[Piece], SlotIndex, int] | None = None
@@ -239,7 +243,7 @@ class Capture:
         targets: Where to copy each piece. Those without a target are only fingerprinted.
         unique: The pieces whose checksums serve as their fingerprints; see `Replicas.unique`.
         is_audited: Fingerprint the `unique` pieces on their device too, so that the result of
-            `wait` can be compared with `fingerprints` of the live tensors.
+            `wait` can be compared with `fingerprints` of the live tensors, as a rescue does.
         is_beside_training: The caller is on the side stream, so `finish` makes all copies.
         overlap: Leave the parameters and optimizer state on accelerators to `finish`, which may run
             in another thread.
@@ -268,15 +272,16 @@ class Capture:
         self._on_device: dict[Piece, bytes] | None = None
         self._unique = unique
         self.unchecked: dict[Piece, tuple[torch.Tensor, memoryview]] = {}
-        in_blocks = []
+        large_on_host = []
         for item in self._copy_small_items(items):
             assert isinstance(item.data, torch.Tensor)
             piece = item.piece
             size_bytes = item.data.nbytes
             is_large = size_bytes >= LARGE_BYTES
+            # These are hashed on the host. The rest is work for the tensor's device.
             if item.data.is_cpu or not size_bytes or not (is_large or piece in targets):
                 if size_bytes > CACHED_BYTES:
-                    in_blocks.append(item)
+                    large_on_host.append(item)
                 else:
                     self._checksums[piece] = _copy_small(item.data, targets.get(piece))
                 continue
@@ -284,6 +289,7 @@ class Capture:
                 self._devices[item.data.device] = copier(item.data.device)
             device = self._devices[item.data.device]
             is_later = overlap and is_large and piece.kind in _WRITTEN_BY_OPTIMIZER
+            # Only a unique, dense tensor that is copied at once goes without a fingerprint.
             if is_large and (
                 is_later or is_audited or piece not in unique or not is_dense(item.data)
             ):
@@ -295,7 +301,7 @@ class Capture:
         for device in self._devices.values():
             device.submit(is_beside_training=is_beside_training)
         self._checksums |= _in_threads(
-            lambda item: _copy_and_hash(view(item), targets.get(item.piece)), in_blocks
+            lambda item: _copy_and_hash(view(item), targets.get(item.piece)), large_on_host
         )
 
     def _copy_small_items(self, items: Sequence[Item]) -> list[Item]:

@@ -1,4 +1,11 @@
-"""One snapshot's work on an accelerator: fingerprints, copies to the host, and their checks."""
+"""Fingerprint tensors on an accelerator, copy them to the host, and check that both agree.
+
+A fingerprint is the hash of a tensor's *row sums*, which the device computes (`row_sums.py`). The
+copies pass through a *ring* of pinned buffers (`staging.py`). A copy is made either *now*, at the
+boundary, or *later*, by a thread during the next forward and backward pass. The script may write a
+tensor before its later copy, so the copied blocks are summed again, and must give the boundary's
+sums.
+"""
 
 from __future__ import annotations
 
@@ -87,11 +94,12 @@ class DeviceCopy:
             self._stream_for = side_stream
 
     def submit(self, *, is_beside_training: bool) -> None:
-        """Queue the fingerprints on the current stream. With `is_beside_training`, do no more.
+        """Queue the fingerprints on the current stream, and then the copies that are not `later`.
 
-        At a boundary, the copies that are not left for `later` are queued after the fingerprints:
-        with one hardware queue, a kernel that waits for a copy would hold up those of training. The
-        host waits only if they exceed one staging buffer.
+        The host waits only if those copies exceed one staging buffer. They come last because, with
+        one hardware queue, a kernel that waits for a copy would hold up those of training.
+
+        With `is_beside_training`, as for a trailing snapshot, all copies are left to `finish`.
         """
         self._sums = list(row_sums.row_sums(self._fingerprinted.values()))
         self._ring = Ring(self._now)
@@ -114,6 +122,7 @@ class DeviceCopy:
             self._finish_ring()
             self._checksums |= Ring(self._later).finish(stream)
         finally:
+            # Wait for the side stream, also after an error.
             with stream.use(wait=True):
                 pass
         with stream.use():
@@ -198,8 +207,8 @@ class BackgroundCopy:
         def run() -> None:
             try:
                 enter_side_thread(device)
-                # The side stream first waits for the fingerprints on the training stream. It then
-                # computes as many itself.
+                # This waits for the fingerprints on the training stream. The copy then computes the
+                # same sums again, so the kernels take twice this time in all.
                 with side_stream(device).use(wait=True):
                     pass
                 self.device_s = 2 * (COST_CLOCK.monotonic() - began_s)

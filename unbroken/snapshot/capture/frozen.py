@@ -35,7 +35,7 @@ class FrozenSlot:
         self._rank = rank
         self._request = request
         self._slot: Slot | None = None
-        self._changed: set[Piece] = set()
+        self._changed: set[Piece] = set()  # constants that have changed, and stay out of the slot
         self._contents: dict[Piece, tuple[int, Hashes]] | None = None
 
     @property
@@ -50,8 +50,12 @@ class FrozenSlot:
     def stage(
         self, items: Sequence[Item], found: Mapping[Piece, bytes] | None = None
     ) -> dict[Piece, Hashes]:
-        """Given this rank's share of the frozen tensors, return those whose current value is in the
-        slot. `found` has the fingerprints that the caller knows to be current.
+        """Write a new slot if there is none or it is stale, and return the hashes of the tensors
+        whose current value is in the slot. The caller puts the others into the snapshot itself.
+
+        Args:
+            items: This rank's share of the frozen tensors.
+            found: The fingerprints that the caller knows to be current. The others are computed.
         """
         self.open()
         stored = self._stored()

@@ -1,9 +1,10 @@
 """Choose which replicated frozen weights a memory snapshot reads.
 
-Each rank of a node stages a share of them, and reads that share at every snapshot. A write on all
-replicas is therefore seen at once, by the owner. The other ranks read a weight only to show that
-their copy has not diverged. They read `SLICE_BYTES` of such weights at each snapshot, in turn, and
-list the last fingerprints of the rest.
+In LoRA fine-tuning with eight DDP ranks on a node, all ranks hold the same large base model. Each
+rank *owns* an eighth of it, which it stages, and checks at every snapshot. A write on all replicas
+is therefore seen at once, by the owner. A rank reads the other seven eighths only to show that its
+copy has not diverged. It reads `SLICE_BYTES` of them at each snapshot, in turn, and repeats its
+last fingerprints of the rest.
 
 Such a repeated fingerprint is wrong once the weight has changed. So the rank that sees a change
 leaves out its snapshot. `Flags.memory_missing` tells the others, and the next snapshot reads
@@ -37,12 +38,12 @@ class FrozenChecks:
     """
 
     def __init__(self) -> None:
-        self._agreed: dict[Piece, bytes] = {}
-        self._is_trusted = False
-        self._whole_reading: dict[Piece, bytes] | None = None
+        self._agreed: dict[Piece, bytes] = {}  # from a full reading, in a snapshot of all ranks
+        self._is_trusted = False  # `_agreed` may be repeated in place of a reading
+        self._whole_reading: dict[Piece, bytes] | None = None  # becomes `_agreed` in `conclude`
         self._changing: set[Piece] = set()  # such as an averaged teacher; they are always read
-        self._turns: deque[Piece] = deque()
-        self._marks: dict[Piece, tuple[int, int]] = {}
+        self._turns: deque[Piece] = deque()  # the weights that the coming slices read
+        self._marks: dict[Piece, tuple[int, int]] = {}  # a weight whose mark changes is read
         self._weights: dict[Piece, Item] = {}
 
     def due(self, items: Sequence[Item], layout: SlotLayout) -> list[Item]:
@@ -108,8 +109,9 @@ class FrozenChecks:
 
 
 def _mark_of(item: Item) -> tuple[int, int]:
-    """Return what an assignment or an in-place operation changes, unless it writes through
-    `.data`.
+    """Return a weight's address and version counter.
+
+    An assignment or an in-place operation changes one of them, unless it writes through `.data`.
     """
     tensor = item.data
     assert not isinstance(tensor, bytes)

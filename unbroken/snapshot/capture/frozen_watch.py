@@ -27,8 +27,9 @@ MAX_TENSORS = 4096
 class FrozenWatch:
     """The fingerprints of one rank's frozen tensors that are proved to be current.
 
-    A snapshot calls `check` at its boundary, and then `known`. One that reads at the boundary puts
-    that reading between `begin` and `learn`. Only `known` may be called outside the training
+    A snapshot calls `check` at its boundary. Unless it is a checkpoint, it skips the tensors that
+    `known` then returns. One that is copied at the boundary also calls `begin` before it reads the
+    others, and `learn` with their fingerprints. Only `known` may be called outside the training
     thread.
     """
 

@@ -62,10 +62,13 @@ def row_sums(tensors: Collection[torch.Tensor]) -> Iterator[torch.Tensor]:
     """
     joined: list[torch.Tensor] = []
     joined_rows = 0
+    # A joined block has about 1/32 of the state, but a quarter to a half of `BLOCK_BYTES`.
     share_bytes = sum(tensor.nbytes for tensor in tensors) // _JOINED_SHARES
     max_rows = min(max(share_bytes, BLOCK_BYTES // 4), BLOCK_BYTES // 2) // ROW_BYTES
     for block in chain.from_iterable(map(_blocks_of, tensors)):
         rows = num_rows(len(block))
+        # The whole rows of a large, aligned block are summed where they are. Its last partial row,
+        # and any other block, wait in `joined`.
         is_direct = 2 * rows > max_rows and not block.storage_offset() % 4
         if joined and (is_direct or joined_rows + rows > max_rows):
             yield _sums_of(_take_joined(joined))
@@ -93,8 +96,9 @@ def _sums_of(rows: torch.Tensor) -> torch.Tensor:
 def has_sums(copy: memoryview, sums: NDArray[np.int64]) -> bool:
     """Return True if a host copy matches the device's `sums` in one row of each block.
 
-    Rows are counted from the end. A copy does not run at the same time as its fingerprint, so this
-    check finds weights that the script has swapped in between, and swapped back since.
+    The script may have swapped other weights in for the time of the copy, and back since. The
+    fingerprint, which was taken at another moment, would not show that. The checked rows are
+    counted from the last whole one.
     """
     words = np.frombuffer(copy if len(copy) >= ROW_BYTES else bytes(copy) + bytes(3), np.uint8)
     width = min(len(words) // 4, ROW_WORDS)

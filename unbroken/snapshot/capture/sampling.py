@@ -54,7 +54,11 @@ class Sampler:
 
 
 class _Group:
-    """The tensors of one device and dtype."""
+    """Samples the tensors of one device and dtype.
+
+    It reads through a view of each tensor until two reads in a row find the same addresses. It then
+    builds a `_Gather`, and uses that for as long as the addresses stay.
+    """
 
     def __init__(self, tensors: list[torch.Tensor]) -> None:
         self._tensors = tensors

@@ -50,7 +50,8 @@ It yields True once it no longer needs the live tensors.
 class Reading:
     """A trailing snapshot's pass over the live items, in short stretches of `Work`.
 
-    The items that the slot stores are copied there, and all are fingerprinted.
+    The items that the slot of `writer` stores are copied there. All items are fingerprinted, that
+    is, hashed for the comparison of replicas and of two readings.
 
     It keeps no Python container per host piece. Thousands of them in every step would cause a full
     garbage collection every few steps, which stops the training thread for tenths of a second.
@@ -207,7 +208,7 @@ class TrailingThread:
         ).start()
 
     def catch_up(self, *, to_the_end: bool = False) -> None:
-        """Return once the live tensors may be written, or once all work is done."""
+        """Return once the live tensors may be written or, with `to_the_end`, all work is done."""
 
         def is_behind() -> bool:
             return not self.result.done() and (to_the_end or self._needs_tensors)
