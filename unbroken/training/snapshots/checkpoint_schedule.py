@@ -41,7 +41,10 @@ class CheckpointSchedule:
         self.due = is_due
 
     def take_over(self, saved_s: float, *, is_owed: bool) -> None:
-        """Continue the schedule of an earlier group of ranks."""
+        """Continue the schedule of an earlier group of ranks.
+
+        With `is_owed`, the loss of a rank may have prevented a checkpoint, so one is due now.
+        """
         self.saved_s = saved_s
         self.due |= is_owed
 
@@ -62,15 +65,19 @@ class CheckpointSchedule:
         self._retry_s = self._clock.monotonic() + min(RETRY_S, self.interval.seconds or 0.0)
 
     def catch_up(self, due: bool, has_room: bool) -> bool:
-        """Decide on the next snapshot while `is_behind`: postpone a due one until there is room for
-        it.
+        """Return True to schedule a checkpoint while storage `is_behind`.
+
+        One that is `due` by the interval is postponed until a slot is free (`has_room`), and the
+        coming boundary does not take one already.
         """
         self.is_overdue |= due and not has_room
         return has_room and (due or self.is_overdue) and not self.due
 
     def due_after(self, step: int) -> bool:
-        """Return True if a snapshot will be due at the boundary of `step`, two steps after the last
-        applied one.
+        """Return True if a checkpoint will be due at the boundary of `step`.
+
+        That is two steps after the last applied one, because the answer has to reach all ranks in
+        the flags of the step between.
         """
         now_s = self._clock.monotonic()
         if now_s < self._retry_s:

@@ -2,7 +2,10 @@
 
 All ranks must choose alike, because an action may contain collectives, and a snapshot is of no use
 unless every rank has taken its part. So nothing here reads a clock, a slot or a socket. What one
-rank knows reaches the decision only through the combined flags of the step.
+rank knows reaches the decision only through the combined `Flags` of the step.
+
+For example, rank 0 finds during step 7 that a checkpoint is due, and sets `snapshot_next`. At that
+step's boundary, `decide` returns `is_next_due` on all ranks, and at step 8's it returns PERIODIC.
 """
 
 from __future__ import annotations
@@ -122,6 +125,7 @@ def decide(state: BoundaryState, flags: Flags, request: SaveRequest | None) -> A
 
 
 def _scheduled(state: BoundaryState, flags: Flags) -> Snapshot:
+    """Choose the snapshot of a boundary at which none is required."""
     if state.step == state.first_step:
         return Snapshot.PERIODIC
     if state.is_put_off:

@@ -29,8 +29,8 @@ class FreeCores:
     """Measures the idle time of the cores that this process may use.
 
     Attributes:
-        unclaimed: The cores beyond `busy_threads`. It is at least 1, in which case background work
-            delays training in full.
+        unclaimed: The cores that the `busy_threads` of the node's training leave over, but at
+            least 1. CPU time in the background is divided by it, to estimate its delay.
     """
 
     def __init__(self, clock: Clock, *, busy_threads: int, on_accelerator: bool = False) -> None:
@@ -38,6 +38,7 @@ class FreeCores:
         self._cpus = os.sched_getaffinity(0)
         quota = cgroups.limits().processors or math.inf
         self.unclaimed = max(1.0, min(len(self._cpus), quota) - busy_threads)
+        # On accelerators, this is the number of ranks that share the cores.
         num_sharing = min(len(self._cpus), quota) / rank_cores() if on_accelerator else 1
         self._needed = MIN_IDLE_CORES * num_sharing
         # Idle cores are of no use beyond the cgroup's CPU quota.
@@ -66,9 +67,9 @@ class FreeCores:
         return self._exist
 
     def are_lent(self) -> bool:
-        """Return True if no core was idle while hot standbys ran their set-up.
+        """Return True if the cores are *lent*: none was idle while hot standbys ran their set-up.
 
-        The user has accepted their cost, so it must not make snapshots rarer.
+        The user has accepted the standbys' cost, so it must not make snapshots rarer.
         """
         return not self.exist() and self._were_standbys_starting
 

@@ -1,10 +1,16 @@
-"""Plan the memory that a run adds on one node.
+"""Plan the memory that a run adds on one node: how many slots each rank gets, and where.
 
-`slot_planning.py` uses the plan to choose how many slots each rank gets, and which are on disk. The
-functions are pure and accept tensors on the meta device.
+The plan is the first of these that fits the host's memory:
+
+1. Three slots for each rank, and the copies of another node's snapshots (`with_third_slot`).
+2. Two slots, and the copies.
+3. Two slots, without the copies unless they are small.
+4. The same with the frozen tensors on disk, and then with one or both slots on disk too.
 
 The last two slots move to disk instead of being dropped. With one slot, a kill during the copy
 would leave no snapshot.
+
+`slot_planning.py` is the caller. The functions are pure, and accept tensors on the meta device.
 """
 
 from __future__ import annotations
@@ -132,9 +138,9 @@ def spare_bytes(size_bytes: int) -> int:
 def plan_memory(
     ranks: Sequence[RankMemory], available_bytes: int, peer_bytes: int = 0
 ) -> MemoryPlan:
-    """Keep as many slots in memory as fit.
+    """Keep as much in memory as fits, with two slots for each rank.
 
-    Peer copies are given up first. Then frozen tensors move to disk, as they are written once.
+    Frozen tensors are the first to move to disk, because they are written only once.
 
     Args:
         ranks: The needs of each rank of the node.
@@ -143,12 +149,12 @@ def plan_memory(
         peer_bytes: The sum of `copy_bytes` over the ranks of the node that this one copies.
     """
     best = MemoryPlan(ranks=tuple(ranks), available_bytes=available_bytes, peer_bytes=peer_bytes)
-    own = structs.replace(best, keeps_copies=peer_bytes <= _SMALL_COPY_BYTES)
+    without_copies = structs.replace(best, keeps_copies=peer_bytes <= _SMALL_COPY_BYTES)
     plans = [
         best,
-        own,
+        without_copies,
         *(
-            structs.replace(own, frozen_on_disk=True, slots_on_disk=num)
+            structs.replace(without_copies, frozen_on_disk=True, slots_on_disk=num)
             for num in range(NUM_SLOTS + 1)
         ),
     ]

@@ -1,7 +1,17 @@
-"""Whether this rank can afford a memory-only snapshot, and whether its copy may trail the step.
+"""Decide whether this rank is ready for a memory snapshot, and whether its copy trails the step.
 
-`Checkpointer` asks before each step, and reports how each snapshot went. A copy *trails* if a
-thread makes it during the next step, so that training does not wait at the boundary.
+The option `snapshot_every` selects one of three modes:
+
+- Unset (*automatic*): a snapshot is taken when `is_ready` is True on all ranks. That needs a free
+  slot, and enough training since the last snapshot to pay for it (`memory_schedule.py`).
+- A number of steps: `decision.py` takes one at that interval, whatever it costs. `is_ready` is
+  always False, which does not prevent it.
+- "off": there are none.
+
+A copy *trails* if a thread makes it during the next step, so that training does not wait at the
+boundary. That needs the boundary's step record and, in automatic mode, an idle core.
+
+`Checkpointer` asks before each step, and reports how each snapshot went.
 """
 
 from __future__ import annotations
@@ -109,19 +119,26 @@ class MemoryPolicy:
     # For the step's flags
 
     def is_ready(self) -> bool:
-        """Return True if this rank can afford a snapshot at the coming boundary, and has a slot."""
+        """Return True if this rank votes for an automatic snapshot at the coming boundary.
+
+        It also notes what stands in the way, for `LagReporter`.
+        """
         if self._is_off:
             return False
         self._obstacle = self._find_obstacle()
         return self._is_automatic and self._obstacle is None
 
     def is_ready_early(self) -> bool:
-        """Like `is_ready`, for a snapshot before the step's evaluation or save."""
+        """Return True if this rank votes for a snapshot before the step's evaluation or save.
+
+        In automatic mode, these have a budget of their own. With a fixed interval they only need a
+        free slot.
+        """
         return self.schedule.can_afford_early() and self._snapshots.has_spare_slot()
 
     def add_hidden(self, delay_s: float, cpu_s: float) -> None:
-        """Account for a later delay of training by the last snapshot, and for CPU time in our
-        threads and the agent.
+        """Charge the last snapshot with what it has cost after its boundary: a delay of training,
+        and CPU time in our threads and the agent.
         """
         self.schedule.add_hidden(delay_s, cpu_s)
         self.meter_background(cpu_s)
@@ -171,7 +188,7 @@ class MemoryPolicy:
     # The outcomes
 
     def took(self, stall_s: float) -> None:
-        """Record a snapshot that was copied at the boundary."""
+        """Record a snapshot that was copied at the boundary, where training waited `stall_s`."""
         self._failure = ""
         self._needs_slots = False
         self._charge(stall_s, trails=False)
@@ -193,8 +210,11 @@ class MemoryPolicy:
     def trailed(self, trailing: TrailingSnapshot) -> Taken | None:
         """Account for a trailing snapshot that has ended. Returns None if it was discarded."""
         stall_s = self._start_s + trailing.work.delay_s
+        # The meter has the stalls already. Add the rest of the step's measured slowdown, or the
+        # estimated wait for the GIL if that is more.
         METER.add(max(GIL_SHARE * trailing.python_s, self.schedule.slowdown_s - stall_s))
         if not trailing.early:
+            # A delay that comes from hot standbys on the cores must not make snapshots rarer.
             delay_s = 0.0 if self.cores.are_lent() else trailing.work.delay_s
             self.schedule.add_hidden(delay_s + GIL_SHARE * trailing.python_s, 0.0)
         error = trailing.work.result.exception()
@@ -251,7 +271,11 @@ class MemoryPolicy:
             )
 
     def _may_trail(self) -> bool:
-        """On busy cores, a copy in the background would cost more than one at the boundary."""
+        """Return True unless trailing is paused, or the cores are busy in automatic mode.
+
+        On busy cores, a copy in the background would cost more than one at the boundary. Cores that
+        are only *lent* to starting hot standbys count as idle.
+        """
         is_paused = COST_CLOCK.monotonic() < self._paused_until_s
         has_cores = self.cores.exist() or self.cores.are_lent()
         return not is_paused and (has_cores or not self._is_automatic)

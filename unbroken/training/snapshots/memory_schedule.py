@@ -3,6 +3,10 @@
 Each rank measures what its own snapshots cost, and sends one flag with each step while it cannot
 afford the next. A snapshot is taken at the first boundary at which no rank has sent it. All ranks
 thus choose the same boundaries, at the pace of the slowest.
+
+A snapshot's *stall* is the time for which training waits at its boundary. Its *cost* also includes
+later delays (`add_hidden`). A snapshot that *trails*, or is copied during the next step, costs far
+less than one at the boundary, so the two kinds have separate lists of recent costs.
 """
 
 from __future__ import annotations
@@ -22,15 +26,17 @@ step.
 """
 
 RESERVED = 0.005
-"""The share of the training time that snapshots keep, whatever the work at every step costs.
+"""The share of the training time that snapshots keep, however much step records cost.
 
-With replicas it is half as much: only a kill during the update then needs a snapshot.
+A job with replicas reserves half as much. A rescue then covers every kill except one during the
+update.
 """
 
 SHORT_STEPS_GAP_S = 3.8
-"""Short steps have no records, so after this gap their snapshots may take the whole budget. With
-the wait for the next meeting, under 5 s are at risk. An earlier snapshot gets only what the work at
-every step leaves of the budget.
+"""Short steps have no step records, so snapshots are their only protection.
+
+After this gap, a snapshot may take the whole budget. With the wait for the next meeting, under 5 s
+are then at risk. One comes sooner only if all our metered work since the last one fits the budget.
 """
 
 EARLY_BUDGET = 0.0025
@@ -52,8 +58,9 @@ The time between two grows with the nodes, which bounds its load.
 """
 
 COST_LIFETIME_S = 60.0
-"""After a gap of this length, only the last cost of a trailing snapshot is kept, so that a single
-cheap one ends the pause.
+"""After this long without a trailing snapshot, all but the last of their costs are forgotten.
+
+One cheap snapshot is then enough to lower the median, and to make them frequent again.
 """
 
 RETRY_S = 60.0
@@ -122,6 +129,7 @@ class MemorySchedule:
         self._clock = clock
         self._num_nodes = num_nodes
         self._cores = cores
+        # The recent costs, by whether the snapshot has trailed.
         self._costs_s: dict[bool, deque[float]] = {
             trails: deque(maxlen=_NUM_COSTS) for trails in (False, True)
         }
@@ -132,8 +140,9 @@ class MemorySchedule:
         self._trailed_s = self._boundary_s = self._ended_s
         self._slowdown = Slowdown()
         self._on_accelerator = on_accelerator
+        # The step in progress follows no snapshot, a trailing one, or one at the boundary.
         self._step_kind: Literal["plain", "trailed", "other"] = "other"
-        self._spent_s = 0.0
+        self._spent_s = 0.0  # what `charge` has taken since the last snapshot
         self._metered_s = METER.total_s  # before the last snapshot's stall
         self._max_spent_share = BUDGET - (RESERVED / 2 if has_replicas else RESERVED)
         self.are_steps_short = False
@@ -154,12 +163,14 @@ class MemorySchedule:
         )
 
     def can_afford(self, *, trails: bool = False) -> bool:
-        """Return True if this rank is ready for an automatic snapshot at the coming boundary, which
-        `trails` the next step or not.
+        """Return True if this rank is ready for an automatic snapshot at the coming boundary.
+
+        `trails` says which kind it would be. Always False if `snapshot_every` is set.
         """
         now_s = self._clock.monotonic()
         if self._every is not None or now_s < self._retry_s:
             return False
+        # `Slowdown` needs a step without a snapshot now and then, to compare the others with.
         if (
             self._on_accelerator
             and self._step_kind == "trailed"
@@ -178,6 +189,7 @@ class MemorySchedule:
             if trained_s < SHORT_STEPS_GAP_S and not is_paid_for:
                 return False
             spent_s = 0.0  # only their first steps had records
+        # Ignore the first few costs. Without costs, `is_affordable` asks for `FIRST_AFTER_S`.
         if not trails and trained_s >= FIRST_AFTER_S and _needs_more_samples(costs_s):
             costs_s = []
         return is_affordable(costs_s, trained_s, self._num_nodes, spent_s)

@@ -51,9 +51,11 @@ class Values(NamedTuple):
 
 
 class Outline:
-    """One walk of the state, made at a boundary.
+    """The list of a rank's pieces, from one walk of the state at a boundary.
 
-    The pieces of a snapshot are `fixed`, `model_tensors`, `optimizer_state()` and `moving()`.
+    Reuse it at later boundaries while `is_current`. That compares the modules' modes and members,
+    and then the marker. The pieces of a snapshot are `fixed`, `model_tensors`, `optimizer_state()`
+    and `moving()`.
 
     Attributes:
         fixed: The pieces that are no tensors and rarely change, such as names, modes and the
@@ -92,6 +94,7 @@ class Outline:
             "module_state" in kinds and not self._quantized
         )
         self._modules = [module for one in state.parts.models.values() for module in one.modules()]
+        # A *registry* is a module's dict of parameters, buffers or submodules.
         self._registries: list[Any] = [
             registry
             for one in self._modules
@@ -199,7 +202,7 @@ class Outline:
         return group_items({key: view.options() for key, view in self._optimizers.items()})
 
     def _name_lists(self) -> list[Item]:
-        """Return the pieces of the parameter groups that `_options` leaves out."""
+        """Return the pieces that list each parameter group's names. `moving` leaves them out."""
         lists = tuple(
             f"{item.piece.pointer}/"
             for item in self._options()
@@ -217,6 +220,7 @@ class Outline:
         written = self._watch.written()
         if not written:
             return True
+        # The watch numbers the registries first, and then the modules.
         first_module = len(self._registries)
         registries = [number for number in written if number < first_module]
         modules = [number - first_module for number in written[len(registries) :]]
@@ -245,6 +249,7 @@ class Outline:
         return [*gc.get_referents(*self._dict_registries), *others]
 
     def _read_marker(self, values: Values) -> list[Any]:
+        """Return the marker: cheap facts that change whenever a walk would list other pieces."""
         state = self._live.state
         groups = [group for view in self._optimizers.values() for group in view.live_groups()]
         with self._directly():

@@ -84,6 +84,7 @@ class Protection:
             raise GaveUp(str(self.problem))
 
     def _review_failures(self, step: int, *, last: bool) -> None:
+        """Report a failed save once the job has made another step, or at the `last` boundary."""
         link = self._connections.link
         newest = next(reversed(link.failures), None)
         if self._unconfirmed is None and newest is not None and newest != self._newest_failure:

@@ -117,6 +117,7 @@ class SlotPool:
             wait: If False, allocate the pages of new slots in the background. A snapshot then waits
                 only for its own slot.
         """
+        # With `shrink`, a slot may be 4 % and 1 MiB too large.
         most_bytes = size_bytes + size_bytes // 25 + _MAX_UNUSED_BYTES if shrink else None
         if self._slots and size_bytes <= self._slot_bytes <= (most_bytes or self._slot_bytes):
             return
@@ -181,6 +182,7 @@ class SlotPool:
         """Return True if a memory-only snapshot could start now."""
         if self._is_newest_on_its_way() or not self._has_slot(self._is_needed):
             return False
+        # A memory snapshot does not wait for a thread to map the slot that it would get.
         unmapped = [slot for slot, pages in self.pages.items() if pages.is_in_preparation]
         return not unmapped or not set(writable(self._slots, self._is_needed)[:1]) & set(unmapped)
 
@@ -313,10 +315,9 @@ class SlotPool:
     def _is_outstanding(self, slot: Slot) -> bool:
         """Return True for a snapshot that is meant for storage and has no outcome yet.
 
-        This may be true before the agent holds the slot.
-
-        This times out: if another rank lacks the snapshot, no outcome arrives until a newer one,
-        which needs this slot.
+        The agent may not hold the slot yet. The state ends after `MILESTONE_WAIT_S`: if another
+        rank lacks the snapshot, no outcome arrives until there is a newer one, which needs this
+        slot.
         """
         is_recent = self._clock.monotonic() < self._awaited_until.get(slot, 0.0)
         return is_recent and not self.link.knows_outcome(slot.step, slot.milestone)
@@ -335,8 +336,13 @@ class SlotPool:
         return self._is_newest(slot) and not self._newest_gives_way()
 
     def _newest_gives_way(self) -> bool:
-        """Return True for a memory-only snapshot that is incomplete, or that the agent does not
-        hold because it is in the last slot: the others are being written or copied to a peer.
+        """Return True if the next memory snapshot may replace the newest one.
+
+        That holds only for a memory-only snapshot, and in two cases:
+
+        - Some rank lacks its part, so the snapshot is of no use.
+        - It is in the last slot, which the agent does not hold. The other slots are being written
+          to storage or copied to a peer.
         """
         if self._newest is None or not self._newest.memory_only:
             return False
@@ -365,6 +371,7 @@ class SlotPool:
         if not slot.held:
             return False
         step = slot.point.last_boundary
+        # The run has resumed from this snapshot of an earlier generation, which the agent persists.
         is_base = step == self._unwritten_step and slot.stamp[0] < self.generation
         is_for_storage = slot in self._awaited_until or is_base
         return is_for_storage and not self.link.knows_outcome(step, slot.milestone)

@@ -1,9 +1,13 @@
 """Measure how much a trailing snapshot lengthens a step on an accelerator.
 
-Its kernels and copies compete with those of training, and no timer on the host shows that.
-Neighbouring steps with and without a snapshot are therefore compared. Steps also vary with their
-data, so a job with uneven steps leaves out more snapshots, until enough such *pairs* have been
-compared. `MemorySchedule` charges the result to the snapshots' budget.
+Its kernels and copies compete with those of training, and no timer on the host shows that. Steps
+with a snapshot (*trailed*) are therefore compared with the steps without one (*plain*) just before
+them. If those take 1.00 s and the trailed ones 1.02 s, this *pair* has a difference of 0.02 s.
+
+Steps also vary with their data, so the mean difference counts only once it stands out from its
+standard error. `MemorySchedule` charges it to the snapshots' budget. It also leaves out a snapshot
+after a *streak* of trailed steps, to get a plain one. The less certain the mean is, the shorter are
+the streaks.
 """
 
 from __future__ import annotations
@@ -25,13 +29,14 @@ alternate, for up to `TRIAL_PAIRS` pairs.
 
 DOUBTFUL_STREAK = 8
 LATER_STREAK = 100
-"""After so many steps with a snapshot, one goes without for comparison."""
+"""The longest streak while the mean difference is doubtful, and once it is not."""
 
 DOUBTFUL_ERRORS = 1.0
 PROVEN_ERRORS = 1.5
-"""A difference of so many standard errors is measured more often, or charged in full.
+"""A mean difference is doubtful above the first number of standard errors, and is charged in full
+above the second.
 
-A false charge makes more pairs, and so corrects itself.
+A false charge leaves out snapshots, which makes more pairs, and so corrects itself.
 """
 
 _OUTLIER_DEVIATIONS = 4.0

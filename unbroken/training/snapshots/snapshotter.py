@@ -1,6 +1,7 @@
 """Take one rank's snapshots, and keep track of what has become of them.
 
-A copy is made in one of three ways:
+A *stall* is the time for which training waits at the boundary. To *settle* a copy in the background
+is to collect its outcome. A copy is made in one of three ways:
 
     blocking      at the boundary
     overlapped    begun there, while a thread copies an accelerator's weights and optimizer state
@@ -151,6 +152,7 @@ class Snapshotter:
         failpoint("capture.begin")
         slots = self.slots
         try:
+            # A memory snapshot of this step becomes the checkpoint, without a second copy.
             if not milestone and slots.promote(step):
                 self.expect(step)
                 return Taken(step, 0.0, 0.0, 0)
@@ -202,8 +204,12 @@ class Snapshotter:
     ) -> bool:
         """Begin a memory-only snapshot that is copied behind the next step.
 
-        Returns False if no slot is free. `take_trailed` has the outcome. With `is_polite`, the
-        thread uses only CPU time that nothing else wants.
+        Returns False if no slot is free. `take_trailed` has the outcome.
+
+        Args:
+            recorded: The step record of this boundary.
+            digest: Gets the snapshot's fingerprints, in the thread that copies it.
+            is_polite: That thread uses only CPU time that nothing else wants.
 
         Raises:
             UnbrokenError: The agent is lost.
@@ -332,8 +338,10 @@ class Snapshotter:
     def _read_frozen(
         self, items: Sequence[Item], layout: SlotLayout, *, memory_only: bool, early: bool
     ) -> tuple[dict[Piece, Hashes], dict[Piece, Hashes]]:
-        """Stage this rank's frozen tensors. Returns their hashes, and those of the other ranks'
-        which the snapshot need not read. A checkpoint reads them all.
+        """Put this rank's share of the frozen tensors into their slot, unless they are there.
+
+        Returns the hashes of the tensors in that slot, and of those in other ranks' shares that the
+        snapshot need not read again. For a checkpoint the second is empty, so it reads them all.
         """
         own = [items[number] for number in layout.frozen]
         is_sliced = memory_only and layout.replicated

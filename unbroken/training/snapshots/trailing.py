@@ -34,7 +34,12 @@ from unbroken.training.snapshots.slot_pool import SlotPool
 
 
 class Recorded(Protocol):
-    """What a trailing snapshot needs of a step record. `rescue.boundary.Boundary` implements it."""
+    """What a trailing snapshot needs of a step record.
+
+    `rescue.boundary.Boundary` implements it, and describes the members. The *watched* tensors are
+    the large ones, which the record does not copy. An *audit* is an occasional hashing of all of
+    them.
+    """
 
     step: int
     watched: list[Item]
@@ -133,12 +138,18 @@ class TrailingSnapshot:
         self.work = TrailingThread(self._take(list_items), slots.device, is_polite=is_polite)
 
     def _take(self, list_items: Callable[[], list[Item]]) -> Work:
+        """Do the snapshot's work: check the frozen tensors, copy the rest, confirm that it is still
+        the state of the boundary, and publish the slot.
+
+        Raises NeedsSlots if the frozen tensors or the snapshot no longer fit their slots.
+        """
         failpoint("trail.begin")
         began_s = COST_CLOCK.thread_time()
         items = list_items()
         layout = self._layout_for(items)
         self.python_s += COST_CLOCK.thread_time() - began_s
 
+        # The frozen tensors in this rank's frozen slot, and those that other ranks stage.
         staged: dict[Piece, Hashes] | None = {}
         of_others: dict[Piece, bytes] = {}
         if layout.frozen or layout.replicated or self._frozen.id:
@@ -164,7 +175,7 @@ class TrailingSnapshot:
         began_s = COST_CLOCK.thread_time()
         writer = SlotWriter(self._slot, index, self._frozen.id)
         items = writer.copy_small(items)
-        complete = writer.small_fingerprints()
+        all_fingerprints = writer.small_fingerprints()
         self.python_s += COST_CLOCK.thread_time() - began_s
         reading = Reading(
             [item for item in items if item.piece not in staged and item.piece not in of_others],
@@ -175,12 +186,18 @@ class TrailingSnapshot:
         )
         yield from self._read(reading)
         failpoint("trail.copied")
-        complete |= reading.fingerprints | of_others
+        all_fingerprints |= reading.fingerprints | of_others
         recorded = self._recorded
         # An audited boundary has hashes of the optimizer's state too. Any other has evidence only
         # about the watched tensors.
-        evidenced = complete if recorded.is_audited else [item.piece for item in recorded.watched]
-        fingerprints = {piece.pointer: complete[piece] for piece in evidenced if piece in complete}
+        evidenced = (
+            all_fingerprints if recorded.is_audited else [item.piece for item in recorded.watched]
+        )
+        fingerprints = {
+            piece.pointer: all_fingerprints[piece]
+            for piece in evidenced
+            if piece in all_fingerprints
+        }
         constant = {piece.pointer: one.fingerprint for piece, one in staged.items()}
         # A frozen weight that a replica stores needs no second reading while it has the value of
         # the audit.
@@ -203,11 +220,11 @@ class TrailingSnapshot:
         listed |= of_others | {piece: one.fingerprint for piece, one in staged.items()}
         # The garbage collector stops tracking a plain tuple of bytes, but not a named one.
         writer.finish({piece: (checksums[piece], found) for piece, found in listed.items()})
-        complete |= listed
-        self._publish(writer, complete)
+        all_fingerprints |= listed
+        self._publish(writer, all_fingerprints)
         self.capture_s = COST_CLOCK.monotonic() - self._began_s
         if not self.early:  # the ranks compare one snapshot of each step
-            self._digest(complete)
+            self._digest(all_fingerprints)
         if self._device is None:
             self._pages.enlarge()
 
@@ -219,6 +236,11 @@ class TrailingSnapshot:
         A script may swap other weights in through `.data`, and swap them out again before the
         evidence is read. The weights are therefore read a second time, between two looks at the
         evidence. Of those without a fingerprint, one byte in 16 KiB is read.
+
+        Args:
+            first: The reading that has made the copy.
+            copied: Its fingerprints by pointer, which the second reading must repeat.
+            constant: The fingerprints of frozen tensors, which are not read again.
         """
         touched = self._touched()
         watched = [item for item in self._recorded.watched if item.piece.pointer in copied]
