@@ -6,7 +6,7 @@ saved later if the evidence shows that nothing has written to them since.
 Hashing the large state at every boundary would cost too much. The evidence is therefore of three
 kinds:
 
-- Version counters and addresses show every in-place operation, with `data_writes` also those
+- Version counters and addresses show every in-place operation. `data_writes.py` adds those
   through `.data`. A tensor whose memory the training has given to NumPy counts as written.
 - A sample of each tensor shows a write through an older alias that changes much of it, such as a
   swap of averaged weights.
@@ -104,6 +104,7 @@ class Boundary:
             *_by_reference(watched),
         ]
         watched_names = "".join(item.piece.pointer for item in watched)
+        # A rank can stand in for a dead one whose record has the same likeness.
         self._likeness = checksum((self.outline.layout + watched_names).encode() + self._samples)
 
     def record(self, generation: int, *, milestone: bool) -> Record:
@@ -174,8 +175,12 @@ class Boundary:
         return items, hashes
 
     def require_unchanged(self, touched: set[str], fingerprints: Mapping[str, bytes]) -> None:
-        """Raise InDoubt unless fingerprints that were read before `touched` are those of this
-        boundary.
+        """Raise InDoubt unless the live tensors had the values of this boundary when they were
+        hashed.
+
+        Args:
+            touched: The result of `touched`, called after the hashing.
+            fingerprints: The hashes, by pointer.
         """
         # A written tensor passes if it still has its audited hash. A constant may be written with
         # its own value, as DDP does when it broadcasts buffers.

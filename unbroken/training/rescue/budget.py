@@ -1,8 +1,11 @@
 """Decide whether a rank can afford a step record at each boundary.
 
-Long steps are recorded within a share of the training time. Short steps that cannot pay for a
-record get none: repeating a few of them costs little, so snapshots take the whole budget. For
-example, a record that costs 1 ms needs steps of about 0.15 s to stay within 0.7 %.
+For example, a record that costs 1 ms needs steps of about 0.15 s to stay within 0.7 % of the
+training time. If records cost more than their share, the length of the steps decides:
+
+- *Short* steps, below `LONG_STEP_S`, get no records. Repeating a few of them costs little, so
+  snapshots take the whole budget.
+- Longer steps are recorded until an allowance is used up. Records then *pause* until it is back.
 """
 
 from __future__ import annotations
@@ -20,9 +23,10 @@ Automatic snapshots get what records and reports leave of 1 %.
 
 REPLICATED_SHARE = 0.02
 REPLICATED_STEP_S = 0.25
-"""Where a replica can stand in for a killed rank, records may take the larger share that snapshots
-would get without them. Steps below `REPLICATED_STEP_S` do not get it, because they gain more by
-leaving out the ranks' reports.
+"""Records may take the larger share if the job has replicas, and its steps take at least this long.
+
+With replicas, a rescue also covers a killed rank. Shorter steps gain more from being quiet, without
+records and without the ranks' meetings.
 """
 
 ALLOWANCE_S = 2.0
@@ -31,10 +35,10 @@ ALLOWANCE_S = 2.0
 LONG_STEP_S = 1.0
 TRIAL_STEPS = 12
 TRIAL_S = 0.05
-"""Steps below `LONG_STEP_S` are recorded on trial at first. The trial ends once there are
-`TRIAL_STEPS` records, and they have exceeded their share by `TRIAL_S`.
+"""No step counts as short during a trial, because the first steps say little about the later ones.
 
-The first steps say little about the later ones.
+The trial ends once there are `TRIAL_STEPS` records and they have exceeded their share by `TRIAL_S`,
+or as soon as they have used up `ALLOWANCE_S`.
 """
 
 REPLICATED_TRIAL_STEPS = 25
@@ -79,7 +83,9 @@ class Budget:
         self._is_on_trial = True
 
     def stepped(self, num_steps: int = 1) -> None:
-        """Call once at each boundary, with or without a record. Short steps leave some out."""
+        """Call once at each boundary, with or without a record. `num_steps` have passed since the
+        last call, which is more than one after quiet steps.
+        """
         now_s = self._clock.monotonic()
         self._steps_s.append((now_s - self._boundary_s) / num_steps)
         self._boundary_s = now_s
@@ -91,6 +97,7 @@ class Budget:
             self.are_steps_short = step_s < min(LONG_STEP_S, paying_step_s)
 
     def allows(self) -> bool:
+        """Refill the bucket for the time that has passed, and return False while records pause."""
         now_s = self._clock.monotonic()
         refill_s = min(ALLOWANCE_S - self._left_s, self.share * (now_s - self._looked_s))
         self._left_s = self._left_s + refill_s
@@ -100,6 +107,7 @@ class Budget:
         return not self._is_paused
 
     def spend(self, seconds: float) -> None:
+        """Take the cost of one record from the bucket."""
         self._left_s -= seconds
         self._charge_s += seconds
         self._costs_s.append(seconds)

@@ -40,7 +40,10 @@ from unbroken.training.snapshots.outline import Outline
 class Donor:
     """A live rank whose large state is verified to be that of the last boundary.
 
-    `live` and `hashes` are the result of `Boundary.verify`.
+    Attributes:
+        point: That boundary.
+        replicas: The ranks of this node that divide the copying of equal tensors.
+        live, hashes: The large pieces, and their hashes by pointer, from `Boundary.verify`.
     """
 
     exchange: Exchange
@@ -82,6 +85,7 @@ class Donor:
                 world_size=world_size,
                 milestone=part.milestone,
                 # Other ranks may have ordinary snapshots of this step, which list other pieces.
+                # With a `stage` of its own, this slot need not list the same ones as theirs.
                 stage=world_size + rank,
                 elsewhere=others | known.keys(),
             )

@@ -7,6 +7,9 @@ from the very state that the restart loads.
 A loop tells us its loss only after the backward pass, which a dead peer prevents. So the loss is
 read where that pass begins. On a device it is copied to pinned memory without a wait, and another
 thread uses it only once it has arrived.
+
+For example, rank 1 dies in step 9. Rank 0 reports the digest of its first batch and its first loss
+in that step. After the restart from step 8, it must compute the same two again.
 """
 
 from __future__ import annotations

@@ -44,8 +44,8 @@ class Recorder:
         self._clock = clock
         self._budget = budget
         self._division: Division | None = None
-        self._rewritten: frozenset[str] = frozenset()
-        self._objection = ""
+        self._rewritten: frozenset[str] = frozenset()  # tensors that change before the update
+        self._objection = ""  # why the last audit has ruled out records, until the next one
         self._audited: dict[str, Hashes] = {}
         self._is_auditing = False
         self._audit_s = 0.0
@@ -54,12 +54,13 @@ class Recorder:
     def mark(
         self, counters: Counters, *, may_audit: bool = True, for_snapshot: bool = False
     ) -> Boundary:
-        """Remember this boundary.
+        """Remember this boundary, and begin an audit if one is due and `may_audit`.
 
-        A record `for_snapshot` is made during a pause too, and that snapshot pays for it. With many
-        tensors, both together cost training far less than a copy at the boundary.
+        A record `for_snapshot` is made during a pause too, and the trailing snapshot that needs it
+        pays for it. With many tensors, both together cost training far less than a copy at the
+        boundary.
 
-        Raises InDoubt if it cannot be rescued, and whatever reading the state raises.
+        Raises InDoubt if the boundary cannot be rescued, and whatever reading the state raises.
         """
         self.forget()
         if self._is_auditing:  # no optimizer has run, so this audit is repeated
@@ -86,7 +87,7 @@ class Recorder:
             marked_s = self._clock.monotonic()
             if self.pause:
                 self.unpaid_s = marked_s - began_s
-            elif not (is_first and self._division):
+            elif not (is_first and self._division):  # the first walk of the state is not charged
                 self._budget.spend(marked_s - began_s)
         if is_audit_due:
             with without_collections():
@@ -128,6 +129,9 @@ class Recorder:
         self._audit_due_s = now_s + (self._audit_s + now_s - began_s) / AUDIT_SHARE
 
     def _read(self, counters: Counters) -> Boundary:
+        """Make the `Boundary`. The division into copied and watched tensors is reused until the
+        model's structure or `_rewritten` changes.
+        """
         division = self._division
         if division is None or not division.outline.is_current(
             values := division.outline.optimizer_values()

@@ -1,15 +1,20 @@
 """One rank's part in a rescue, which saves the last finished step after a failure.
 
 The training thread leaves a step record at each boundary. A second thread waits for the agent,
-because after a failure the training thread may be blocked in a collective for good. One lock, the
-*gate*, keeps them apart: the training thread holds it during a boundary, and passes it before each
-update.
+because after a failure the training thread may be blocked in a collective for good. If rank 1 dies
+in step 9, the agent sends rank 0 these requests:
+
+    Hold     Keep the update from beginning, and verify that the state is still that of step 8
+    Give     Write step 8's snapshots: rank 0's own and, from rank 1's record, that of rank 1
+    Recall   Report step 9's first batch and loss, for the restart to compare with
+
+A rank that cannot do so answers with a *refusal*, which is the reason as text. One lock, the
+*gate*, keeps the two threads apart: the training thread holds it during a boundary, and passes it
+before each update.
 
 There is no rescue once the update has begun, because a dead rank's random state and the code after
-its update cannot be reconstructed.
-
-The host therefore waits for the gradients first. Under NCCL it would otherwise begin the update
-while the reduction waits for a dead peer.
+its update cannot be reconstructed. The host therefore waits for the gradients first. Under NCCL it
+would otherwise begin the update while the reduction waits for a dead peer.
 """
 
 from __future__ import annotations
@@ -139,8 +144,13 @@ class Rescuer:
     ) -> Iterator[BoundaryRecord]:
         """Leave a step record, and keep a rescue away from the slots while the block uses them.
 
-        With `is_short`, some rank cannot afford records, so none makes one: a rescue needs those of
-        all ranks. With `for_snapshot`, a trailing snapshot needs the record even during a pause.
+        Args:
+            is_resumable: False if no restart could resume here, as after a skipped step.
+            is_short: Some rank cannot afford records. None makes one then, because a rescue needs
+                those of all ranks.
+            early: The record is for an early snapshot, before the step's evaluation or save.
+            for_snapshot: A trailing snapshot needs the record, even while the budget pauses
+                records.
         """
         budget = self._budget
         with self._gate:
@@ -219,9 +229,9 @@ class _RescueClient:
         self.recorder = recorder
         self._gate = gate
         self.pid = os.getpid()
-        self.has_left = False
-        self.has_lost_peer = False
-        self._has_guardian = False
+        self.has_left = False  # the training thread has failed since the last boundary
+        self.has_lost_peer = False  # with an error that another rank's failure explains
+        self._has_guardian = False  # another node keeps our records; see `pairing.py`
         self._has_told = False
         self._is_closed = False
         self._has_seen_update = False
@@ -459,9 +469,7 @@ class _RescueClient:
             )
 
     def _is_about_to_arrive(self, point: StepPoint) -> bool:
-        """Return True if the ranks have finished a step whose boundary this one has yet
-        to reach.
-        """
+        """Return True if this rank is still on its way to the boundary of a finished step."""
         is_behind = self._recorded < point or self._recorded.step < self._counters.step
         return is_behind and not (self.has_left or self._is_closed)
 
