@@ -65,7 +65,14 @@ SAME_FOLDER = (
 
 
 class RankInfo(Struct, frozen=True):
-    """Where a rank runs, and what it must agree on with the others."""
+    """Where a rank runs, and what it must agree on with the others.
+
+    Attributes:
+        launcher: Its launcher's GROUP_RANK, or "".
+        folder, real_folder: The run folder as it was named, and its `identity_of`.
+        is_held_by_task: Another task of its Slurm step has asked for this run first.
+        supervisor: The pid of its `unbroken run`, if the ranks' launchers are not one job.
+    """
 
     boot_id: str
     host: str
@@ -191,6 +198,7 @@ class Nodes:
         opened = self._on_each_node(open_link)
         link = together(exchange, lambda: opened or open_link())
         if is_cluster:
+            # Each rank lists its node's agent first, and then the retired ones.
             ids = exchange.share([one.agent_id for one in (link, *self._retired)], list[str])
             active = {ids[ranks[0]][0]: ranks for ranks in self.groups[1:]}
             self.followers = {retired: () for of_rank in ids for retired in of_rank[1:]}
@@ -202,6 +210,9 @@ class Nodes:
         """Return the agent's first plan on all ranks, or raise its error.
 
         `elsewhere` is the previous attempt's folder, if different.
+
+        A *provisional* plan is asked for again once the followers have joined, because they may
+        have a later step.
         """
         more, begin = begin.in_packets()
         for message in more:
@@ -213,9 +224,10 @@ class Nodes:
     def request_plan(
         self, link: AgentClient, question: Begin | Replan | Bad, elsewhere: str = ""
     ) -> Plan:
-        """Broadcast the agent's plan from rank 0.
+        """Have rank 0 ask its agent for a plan, and return it on all ranks.
 
-        During a long download the ranks synchronize periodically, so no collective times out.
+        While the agent downloads, it answers `Wait` now and then. Each answer is shared with all
+        ranks, so that no collective times out.
         """
         rank, reason = self._exchange.rank, ""
         deadline_s = self._clock.monotonic() + TASK_TIMEOUT_S
@@ -274,13 +286,17 @@ class Nodes:
             here if self._exchange.rank == first else (), tuple[SnapshotPart, ...]
         )
         routes = Routes.load(self._directory, self._lineage, first)
-        # Each node starts with another peer.
+        # `parts` is indexed by rank, and only a node's first rank has any. Each node starts with
+        # the one after it, so that they do not all ask the same peer.
         order = routes.prefer([*range(first + 1, len(parts)), *range(first)])
-        others = [routes.routed(part, node) for node in order for part in parts[node]]
+        others = [
+            routes.routed(part, node_rank) for node_rank in order for part in parts[node_rank]
+        ]
         if plan.source == "memory" and not complete_set(
             [*parts[first], *others], plan.stored_world_size
         ):
             return InMemory()
+        # If this node has slots, they are its first part, which is not read as a peer's.
         return InMemory(found.slots, [*parts[first][bool(found.slots) :], *others], secret, link)
 
     def open_generation(self, link: AgentClient, plan: Plan, opened: Opened) -> None:

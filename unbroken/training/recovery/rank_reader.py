@@ -70,6 +70,7 @@ class RankReader:
         if self.replicas is not None and (memory.slots or memory.peers):
             self.replicas.decline()  # now, so that the others do not wait for this rank's read
         snapshot = None
+        # If the plan names a checkpoint, the slots are only a faster way to its pieces.
         with contextlib.suppress(Damaged) if plan.source == "disk" else contextlib.nullcontext():
             snapshot = (
                 open_snapshot(self.link, replace(plan, slots=memory.slots))
@@ -109,6 +110,10 @@ class RankReader:
     def _from_own_slot(
         self, plan: Plan, snapshot: NodeSnapshot | None, memory: InMemory
     ) -> Loaded | None:
+        """Return the state as this rank captured it, or None if it must be read in another way.
+
+        A damaged slot raises only if no peer could supply its pieces.
+        """
         if (
             plan.source != "memory"
             or snapshot is None
@@ -141,6 +146,8 @@ class RankReader:
         with open_reader(plan, snapshot, memory, stored) as reader:
             replicas, read_shared = self.replicas, None
             if replicas is not None and replicas.is_open and stored is not None:
+                # Each rank reads some of the saved ranks' loader states, and gets the others from
+                # its peers.
                 loaders = (
                     _some_loaders(reader, replicas.part_of(reader.world_size))
                     if _has_stripes(plan)

@@ -123,9 +123,10 @@ class Replicas:
         take: Take,
         loaders: Loaders | None,
     ) -> None:
-        """Pass each piece to `take`, verified.
+        """Pass each piece of `boxes` to `take`, verified.
 
-        `reader` must read only `stored`. Raises Damaged if this rank cannot read a piece.
+        `reader` must read only `stored`. `loaders` has the loader states that this rank has read
+        for all ranks. Raises Damaged if this rank cannot read a piece.
         """
         sizes = {pointer: _size(stored, pointer, box) for pointer, box in boxes.items()}
         is_worth_sharing = sum(sizes.values()) >= LEAST_BYTES
@@ -227,7 +228,11 @@ class _Rounds:
         header_bytes: int,
         header_sum: bytes,
     ) -> None:
-        """Broadcast the batch of the rank `source`."""
+        """Broadcast the batch of the rank `source`, and take its pieces.
+
+        `raw` and `own` are this rank's header and batch, which count only on `source`.
+        `header_bytes` and `header_sum` are the size and checksum that `source` has announced.
+        """
         header = msgpack.decode(
             _broadcast(self._group, source, raw, header_bytes, header_sum), type=_Header
         )

@@ -126,7 +126,12 @@ class Resident:
                 return
 
     def read(self, reader: RankReader, plan: Plan, memory: InMemory) -> Loaded:
-        """Read like `reader`, but not what this process holds already."""
+        """Read like `reader`, but from what this process has if it can.
+
+        A standby that has loaded the planned checkpoint reads only the other pieces. A survivor
+        reads its own slot in place of the checkpoint. If either finds damage, the ordinary read
+        follows.
+        """
         with contextlib.suppress(Damaged):
             if self._has_loaded(plan):
                 rest = replace(reader, wants=lambda piece: piece.pointer not in self._loaded)
@@ -148,12 +153,12 @@ class Resident:
         return reader.read(plan, memory)
 
     def restore(self, state: TrainingState, plan: Plan, loaded: Loaded) -> set[str] | None:
-        """Load the live objects.
+        """Load the live objects, and fill only those large tensors that lack the planned step.
 
-        Returns the pointers of the tensors that were verified, or None if an ordinary restore must
-        follow.
+        Returns the pointers of the tensors that were verified, or None if one has the wrong hash,
+        and an ordinary restore must follow.
         """
-        current = (
+        up_to_date = (
             self.tensors
             if plan.step == self.step
             else self._loaded
@@ -163,7 +168,7 @@ class Resident:
         placed: dict[str, tuple[Piece, Buffer]] = {}
         for pointer, (piece, data) in loaded.pieces.items():
             if self._fits(piece) and pointer in loaded.hashes:
-                if pointer not in current:
+                if pointer not in up_to_date:
                     tensors.fill(self.tensors[pointer], piece.dtype, piece.shape, raw(data))
                 placed[pointer] = piece, tensors.Placed.of(raw(data), self.tensors[pointer])
         state.restore(loaded.pieces | placed, own_streams=loaded.own)

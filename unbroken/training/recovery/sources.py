@@ -156,6 +156,8 @@ def read_state(
         else reader.read_rank(0, lambda piece: piece.role == "compared")
     )
     own = [(piece, data) for piece, data in own if wants is None or wants(piece)]
+    # Where the ranks' state differs, rank 0's copy is stored as the logical piece. A rank with its
+    # own copy does not take that one.
     is_shared, replaced = shares_with_first(own), {piece.pointer for piece, _ in own}
     wanted = [
         piece
@@ -179,6 +181,7 @@ def read_state(
     for piece, data in itertools.chain(shared, own):
         take(piece, data)
     loaded.is_as_captured = not reader.has_assembled
+    # The checkpoint's root describes this state only if all pieces were read whole.
     if not boxes and len(wanted) == len(reader.pieces):
         loaded.root = reader.verified_root
     return loaded
