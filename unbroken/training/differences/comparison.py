@@ -7,9 +7,12 @@ sorted into *groups* (`groups.py`), and a group is saved per rank once its copie
 
 A piece is *trusted* if DDP, a device mesh or `Run` keeps it equal, so that a difference is a fault.
 Any other piece is saved once for as long as it is equal. The ranks compare its *fingerprint*, a
-hash of its value, at the start, after the first step of a script's own loop, and before a snapshot
-that they wait for. For other snapshots, `IntegrityMonitor` compares the fingerprints one step
-later, and a snapshot in which a group differs for the first time is taken again.
+hash of its value, at these times:
+
+- At the start, after the first step of a script's own loop, and before a snapshot that they wait
+  for, they compare the live state (`compare_live`).
+- One step after any other snapshot, `IntegrityMonitor` compares that snapshot. If a group differs
+  for the first time, the snapshot is taken again.
 
 No collective is added to an ordinary boundary, because one rank may evaluate there for longer than
 any timeout.
@@ -59,12 +62,13 @@ class Differences:
         self.separate: set[str] = set()
         self.compared: Container[Piece] = ()
         self._state = state
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, Member] = {}  # the pieces that may differ, by pointer
         self._distrust: Distrust = ""
-        self._reduced: list[torch.Tensor] | None = None
+        self._reduced: list[torch.Tensor] | None = None  # what DDP keeps equal; None under `Run`
         self._rank = 0
         self._ranks: Sequence[int] = ()
         self._has_told = False
+        # The inputs and the result of the last `_summands`.
         self._summed: tuple[object, dict[str, int], list[_Summand]] = None, {}, []
 
     @property
@@ -244,6 +248,7 @@ class Differences:
         # A group that only some ranks have separated, as after an interrupted comparison, does not
         # cancel either.
         sums = _add(self._peers, [terms.pop(group, 0) for group in groups])
+        # What remains in `terms` are the groups that the first rank lacks.
         new = {
             group for group, total in zip(groups, sums, strict=True) if total % MODULUS
         } | terms.keys()
@@ -302,10 +307,15 @@ class Differences:
         return constants, summands
 
     def _is_in_first_copy(self, member: Member) -> bool:
+        """Return True if this rank is the first one, or shards the piece together with that one."""
         return self._ranks[0] in (member.mesh or [self._rank])
 
     def _as_own(self, item: Item, member: Member) -> Item:
-        """Mark an item as saved per rank. The first copy stays the one that new ranks get."""
+        """Mark an item as saved per rank.
+
+        The first copy stays a logical piece, which ranks that join later get. It is marked as
+        partial, because the other ranks no longer list it.
+        """
         if self._is_in_first_copy(member):
             return Item(item.piece, item.data, is_partial=True)
         return Item(replace(item.piece, scope="rank", offsets=UNSET, global_shape=UNSET), item.data)

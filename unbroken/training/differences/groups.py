@@ -115,6 +115,7 @@ def classifier_of(
                 or local.split("/")[1] in _ALWAYS_EQUAL
             ):
                 continue
+            # `Run` merges the buffers of all ranks in each step.
             if reduced is None and piece.kind in ("buffer", "nan_buffer"):
                 continue
             group, content, is_replicated = _classify(
@@ -155,7 +156,14 @@ def _classify(
     *,
     is_all_equal: bool,
 ) -> tuple[str, Content, bool]:
-    """Return a piece's group and content, and whether it is known to be replicated."""
+    """Return a piece's group and content, and whether it is known to be replicated.
+
+    Args:
+        pointer: The piece's pointer without the prefix of its pipeline stage.
+        owners: The parameter that each entry of optimizer state belongs to, by the entry's pointer.
+        equal_ids: The ids of the tensors that a wrapper, a mesh or `Run` keeps equal.
+        is_all_equal: All trained parameters are among those.
+    """
     piece = item.piece
     if piece.kind in ("parameter", "frozen"):
         return pointer, "weights", id(item.tied[0] if item.tied else item.data) in equal_ids
