@@ -100,7 +100,9 @@ class Exchange:
     before their results change any state. The other collectives wait for the device and check their
     results.
 
-    A *part* is an exchange among some of the ranks, like a subgroup in torch.distributed.
+    A *part* is an exchange among some of the ranks, like a subgroup in torch.distributed. A
+    collective that is made *aside* may overtake those of another thread. It uses a second group,
+    or another tag if the ranks send directly.
 
     Args:
         device: Where the collectives' tensors are.
@@ -221,7 +223,10 @@ class Exchange:
             self._parts.pop(which).abandon()
 
     def stage(self, stage: Stage) -> Exchange:
-        """Return the `part` that is this rank's group in one stage of a staged all-to-all."""
+        """Return the `part` that is this rank's group in one stage of a large all-to-all.
+
+        Such an all-to-all runs as several small ones, such as first inside each host.
+        """
         return self.part(list(stage.members(self.rank)))
 
     def prepare_stages(self, stages: Sequence[Stage]) -> None:
@@ -439,6 +444,7 @@ class Exchange:
         """
         if self.world_size == 1:
             return row[None]
+        # The row is padded to whole 64-bit words, and one more word holds the checksum.
         words = np.frombuffer(bytearray(row.tobytes() + bytes(-row.nbytes % 8 + 8)), np.int64)
         words[-1] = ~words.sum()  # an intact row then sums to -1
         width = (
@@ -548,6 +554,7 @@ class Exchange:
             for peer in reversed(peers)
             if targets[peer].numel()
         ]
+        # The limit for an `_AwaitedSend`: an outage, and then the transfer on a very slow link.
         limit_s = min(
             self.timeout_s,
             node_timeout_s() + sum(sources[peer].nbytes for peer in peers) / SLOWEST_BYTES_PER_S,

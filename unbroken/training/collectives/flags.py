@@ -2,6 +2,10 @@
 
 For example, a rank that has been asked to stop sets `stop`, and all ranks see it after the meeting.
 The flags are all that a boundary knows about the other ranks, so it needs no collective of its own.
+
+`Run` gathers the flags of all ranks, and calls `combine_rows`. Other loops add them up in one
+all-reduce (`as_summands`, `from_sums`). *Steering* is the option `steer`, which adapts the
+protection to the risk of failures.
 """
 
 from __future__ import annotations

@@ -100,8 +100,8 @@ def whole_digests(
         if piece.scope == "logical"
     }
     shards = require_one_state(exchange, own.values())
-    joiner = {}
-    table = {}
+    joiner = {}  # by pointer: the rank that computes the piece's digest
+    table = {}  # the digests that this rank has computed
     for number, (pointer, tiling) in enumerate(shards.tilings.items()):
         if _is_hashed(tiling) and _is_small(tiling):
             joiner[pointer] = tiling.holders[tiling.whole][0]
@@ -139,6 +139,11 @@ def _is_small(tiling: Tiling) -> bool:
 
 
 def _shard_map(exchange: Exchange, own: Layout) -> ShardMap:
+    """Tell all ranks which pieces and shards each one holds.
+
+    The pieces' names are usually the same everywhere, and only their digest travels. Otherwise the
+    first rank with each digest sends its names.
+    """
     key = own.names_digest
     layouts = exchange.share((key, own.boxes), tuple[str, Boxes])
     keys, names = [other for other, _ in layouts], {key: own.names}
@@ -169,7 +174,10 @@ def _compare_replicas(
 def _owned_ranges(
     exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data]
 ) -> Iterator[_Range]:
-    """Yield this rank's byte ranges, in host memory. Uses collectives."""
+    """Yield the byte ranges that this rank has to hash, in host memory. Uses collectives.
+
+    A range is *local* if it lies within one of this rank's shards, and otherwise *straddling*.
+    """
     needs = cache(Tiling.needs)  # tensors of one shape share their tiling
     local: list[tuple[ShardKey, int, range]] = []
     straddling: list[_Span] = []
@@ -197,6 +205,7 @@ def _assembled_ranges(
 ) -> Iterator[_Range]:
     """Yield the ranges that consist of several shards, and serve those of the other ranks."""
     rounds = _rounds(straddling)
+    # Each round has collectives, so all ranks run as many as the rank with the most.
     rounds += [[]] * (max(exchange.share(len(rounds), int)) - len(rounds))
     for spans in rounds:
         requests: defaultdict[int, list[tuple[ShardKey, int, int]]] = defaultdict(list)

@@ -41,8 +41,13 @@ def launch_round(timeout_s: float, store: Any = None) -> str:
 def agree(store: Any, rank: int, world_size: int, timeout_s: float) -> str:
     """Agree on a new name through a store that may hold the keys of earlier launches.
 
-    Rank 0 proposes the name. Another rank accepts it only after rank 0 has answered that rank's
-    nonce, which no stale key can do.
+    Each rank draws a random *nonce*, and rank 0's becomes the name:
+
+    1. Rank 0 writes the name to `_CURRENT`.
+    2. Each other rank reads it, and writes its own nonce under that name and its rank. It may have
+       read a stale name, so it answers again whenever the name changes.
+    3. Rank 0 collects the nonces, and writes the name under each. No earlier launch can have left
+       that key, so the rank accepts the name.
     """
     nonce, clock = SystemNonces().nonce(), SystemClock()
     if rank == 0:

@@ -47,6 +47,7 @@ def post_notice(exchange: Exchange) -> bool:
 def leave_for(exchange: Exchange, reason: str, remedy: str) -> None:
     """Make all ranks turn off at their next collective, and say why. Safe in any thread."""
     exchange.store.set(_CAUSE + exchange.token, msgspec.json.encode([reason, remedy]))
+    # Adding 0 creates the notice, and leaves it to `post_notice` to count the first rank.
     exchange.store.add(_NOTICE + exchange.token, 0)
     exchange.abandon()
 
