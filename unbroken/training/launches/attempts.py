@@ -88,14 +88,23 @@ def opened_so_far() -> list[Opened] | None:
 
 
 def must_find(directory: str, now: int, opened: Sequence[Opened] | None) -> tuple[int, str]:
-    """Return the restart number if `directory` must hold a run (else 0), and the previous attempt's
-    folder if different (else "").
+    """Decide whether an empty `directory` is an error, because a restart must find its run there.
 
-    `now` is the current attempt, and `opened` is the result of `opened_so_far`.
+    A job may open several runs in sequence, as a sweep does. Suppose that attempt 0 has opened `a`
+    and `b`, and attempt 1 now opens a folder:
 
-    A job may open several runs in sequence, as a sweep does. A folder that no earlier attempt
-    opened may be new only after this attempt has found the last opened run. Otherwise the working
-    directory has changed, and a relative path now points elsewhere.
+    - `a` or `b` must hold a run.
+    - `c` may be new if attempt 1 has opened `b` already, because the sweep has then gone on.
+    - Otherwise `c` must hold a run too. The working directory has changed, and a relative path that
+      meant `b` now points elsewhere.
+
+    Args:
+        now: The current attempt.
+        opened: The result of `opened_so_far`.
+
+    Returns:
+        `now` if the folder must hold a run, else 0. The second value is "", except in the third
+        case, where it is the folder that was opened last (`b`).
     """
     if now == 0 or opened is None:
         return now, ""

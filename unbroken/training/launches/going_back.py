@@ -48,7 +48,10 @@ def current_head(directory: str, config: RunConfig) -> Head:
 
 
 def choose_head(directory: str, config: RunConfig) -> Head:
-    """Like `current_head`, after going back to `start_from` if that is due. Call on one rank."""
+    """Like `current_head`, after going back to `start_from` if that is due. Call on one rank.
+
+    If the run folder has lost its record of the branches, it gets that of the copy (`copy_to`).
+    """
     if (
         config.copy_to
         and read_heads(directory) is None
@@ -106,6 +109,11 @@ def _own_checkpoint(directory: str, config: RunConfig) -> CheckpointReference | 
 
 
 def _go_back(directory: str, config: RunConfig, place: CheckpointReference) -> None:
+    """Continue the run on a new branch from `place`.
+
+    Nothing happens if the last launch has named the same place. If it is the newest checkpoint of
+    the current head, it is only noted, because there is nothing to go back from.
+    """
     assert place.step is not None
     heads = read_heads(directory) or Heads()
     named = f"{place.lineage}:{place.step}"

@@ -1,8 +1,9 @@
 """Connect a run to the launch record of its process (`worker/record`).
 
 The session calls these functions when its run opens, reaches a boundary and closes. They tell
-`worker/job_files`, so that a restart can truncate the job's logs to the resumed step. A process
-without a launcher has no record, and then they do nothing.
+`worker/job_files`, so that a restart can *cut* (truncate) the job's logs to the resumed step. Until
+then, the restarted script is *replaying*: it repeats code whose outputs are on the disk already. A
+process without a launcher has no record, and then the functions do nothing.
 
 Each call goes through `record.call`, which turns the file hooks off meanwhile, and keeps an error
 of ours from the job.
@@ -91,6 +92,7 @@ def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> N
     if files := job_files():
         record = files.record
         training = nearest_training()
+        # A branch lies inside its training's run folder, which holds the launch record.
         root = (
             training.directory
             if training is not None and directory.startswith(f"{training.directory}/")
@@ -108,6 +110,7 @@ def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> N
             record.call(files.background.warn_of_interrupted, Boundary(plan.step, not plan.early))
         if training is None:
             return
+        # The launcher backs up the files of a training whose run folder it has chosen.
         if is_own_loop and training.is_in_numbered_folder and root == training.directory:
             _kept = KeeperClient(files, training.number, plan.step, rank)
             _kept.opened(is_new=plan.source == "fresh", has_one_node=has_one_node())
@@ -219,6 +222,7 @@ class JobLogs:
             has_files = files is not None and files.has_any_to_resume
             of_ranks = exchange.share((own, has_files), tuple[list[Length], bool])
             self._lengths = merged((lengths for lengths, _ in of_ranks), own)
+            # The ranks wait for each other in `resume` only if one besides rank 0 has files.
             self._needs_barriers = any(has_files for _, has_files in of_ranks[1:])
 
     def state(self) -> bytes:

@@ -10,6 +10,10 @@ This module collects the differences and words the messages. The decision is tha
     Relaunch.check()                 after the restore
     Relaunch.require_same_job()      before the first step
     Relaunch.require_own_result()    if the loop then has nothing to train
+
+In this module, `now` is this launch, and `before` the one that has trained the run. An *edit* is a
+setting that the script has changed and the restore has overwritten, such as the optimizer's rate. A
+*guest* is a folder that has read another folder's copy (`copy_to`), and has not trained since.
 """
 
 from __future__ import annotations
@@ -147,7 +151,10 @@ class JobComparison(NamedTuple):
 class _Assessment(Struct, frozen=True):
     """What rank 0 has found. It is sent to all ranks, so that they decide alike.
 
-    `guest` is set if the folder has read another folder's copy, and has not trained a step since.
+    Attributes:
+        guest: The folder's mark as a guest, if it has one.
+        is_edited: The main script differs, or the user has allowed edits of it.
+        branch_advice: The command that would apply the overwritten settings, or "".
     """
 
     progress: Progress = Progress.UNFINISHED
@@ -373,6 +380,11 @@ class Relaunch:
     def _assess(
         self, folder: str, config: RunConfig, plan: Plan, job: JobComparison
     ) -> _Assessment:
+        """Collect the differences, and the facts that `decide` needs to judge them.
+
+        Those of the weights and the data come from `job`. The command and the settings are compared
+        unless this is a restart of the launch that has trained.
+        """
         before = recorded.trained_by(self._read_launches(folder), config.lineage, plan.step)
         now = self._now
         reason = _reason(folder, before)
@@ -388,14 +400,17 @@ class Relaunch:
             differences += _command_differences(before, now)
             ignored = self._ignored(before)
             if before is not None:
-                taken = {edit.value for edit in ignored}
-                differences += _setting_differences(before, now, ignored_values=taken)
+                ignored_values = {edit.value for edit in ignored}
+                differences += _setting_differences(before, now, ignored_values=ignored_values)
             differences += [
                 Difference(_kind_of_edit(edit, before), str(edit), "ignored", is_overridden=True)
                 for edit in ignored
             ]
+            # The one warning or refusal names these edits, so the restore's own notes need not.
             told = set(map(str, ignored))
             self._state.notes[:] = [note for note in self._state.notes if note not in told]
+        # An unchanged command may call its training function with other numbers, as from a queue.
+        # That counts only once the run has finished.
         if before is not None and not differences and (work := recorded.other_work(before, now)):
             has_ended = self._progress(folder, config.lineage) is not Progress.UNFINISHED
             differences += work if has_ended else []
@@ -495,6 +510,7 @@ def _other_folder(guest: PendingTakeover, folder: str) -> list[Difference]:
 
 
 def _is_guess() -> bool:
+    """Return True if the launcher has guessed the run, for a program with other arguments."""
     training = current_training()
     return training is not None and training.is_in_numbered_folder and training.is_guess
 
@@ -539,6 +555,10 @@ def _setting_differences(
 
 
 def _kind_of_edit(edit: Edit, before: LaunchSettings | None) -> Kind:
+    """Return how surely an edit makes another experiment.
+
+    It is doubtful if the earlier launch had the same value, or if training changes the setting.
+    """
     if before is not None and before.restored.get(edit.name) == edit.value:
         return Kind.DOUBTFUL  # the same command must resume
     return recorded.kind_of(edit.name) if edit.is_constant else Kind.DOUBTFUL
@@ -581,6 +601,9 @@ def _has_journalled_step(repository: Repository) -> bool:
 
 
 def _refusal(directory: str, step: int, found: _Assessment, copy_to: str | None) -> str:
+    """Word the refusal. The permissions that would lift it choose the message, and `certain` has
+    the differences that it names.
+    """
     needed = lacking(found.progress, found.differences, found.start)
     certain = [one for one in found.differences if one.kind > Kind.DOUBTFUL or one.moves_rows]
     anew = _anew_advice("\nThis command trains anew:", copy_to)
