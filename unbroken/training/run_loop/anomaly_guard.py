@@ -6,6 +6,10 @@ an update that overflows, is detected at the next loss or by the agent before it
 All ranks then roll back and do a *careful* replay up to the point of detection, checking the
 gradients before each update and the state after it. This finds and skips the responsible step, with
 the same result as immediate detection.
+
+A *window* is a range of steps that is *passed over*: committed as skipped, without being computed.
+A replay passes over the steps around a loss spike in this way. *Steering* is the option `steer`,
+which may distrust the newest steps and ask for a rollback.
 """
 
 from __future__ import annotations
@@ -83,7 +87,7 @@ class AnomalyGuard:
         self._distrusted = 0  # steering asks for a rollback to before this step
         self._doubt = False  # a manual update has had a non-finite loss
         self._careful_until = 0
-        self._planned: list[Window] = []
+        self._planned: list[Window] = []  # the windows ahead, which a rollback must not forget
         self._num_back = 0  # the rollbacks since `_best` last grew
         self._best = -1  # the highest committed step that a rollback has seen
         self._suspects: frozenset[int] | None = None
@@ -258,6 +262,9 @@ class AnomalyGuard:
         )
 
     def _may_be_hardware(self, step: int, suspects: frozenset[int]) -> bool:
+        """Return True if at most half of the ranks are `suspects`, and the launcher has yet to rule
+        out their devices.
+        """
         context = self._context
         if len(suspects) > context.exchange.world_size / 2:
             return False
@@ -274,11 +281,14 @@ class AnomalyGuard:
     def finds_poison(self, *, asked: bool, bad_norm: bool) -> bool:
         """Scan the state for non-finite values if a scan is due.
 
-        Returns True if a rollback is needed. Call on all ranks at a boundary.
+        Returns True if a rollback is needed. Call on all ranks at a boundary. A scan is due during
+        a careful replay, before a skipped window, and after a manual update with a bad loss.
 
-        A scan is due during a careful replay, before a skipped window, and after a manual update
-        with a bad loss. `asked` forces one: after the final step, which no later loss would check,
-        and when the loop waits for a checkpoint.
+        Args:
+            asked: Scan in any case. That is for the final step, which no later loss would check,
+                and for a checkpoint that the loop waits for.
+            bad_norm: The last step's clip norm was not finite, which counts as a finding of the
+                scan.
         """
         with as_step_lost(f"the replicas could not be compared after step {self._counters.step}"):
             # A manual update only schedules its rollback.
@@ -308,6 +318,7 @@ class AnomalyGuard:
     def go_back(self) -> None:
         """Restore the newest state before the anomaly, in a new generation on all ranks.
 
+        A corruption takes precedence over an anomaly, and an anomaly over a request from steering.
         Raises GaveUp if rollbacks do not help.
         """
         back, context = self._back, self._context
@@ -390,6 +401,7 @@ class AnomalyGuard:
 
     def _plan_back(self, back: _Pending) -> None:
         known = {(window.first, window.last) for window in self._planned}
+        # The rollback restores an older `watch`, which lacks the windows that were entered since.
         self._planned += [
             Window(*w, "part of a window that is passed over")
             for w in self._counters.watch.windows

@@ -4,6 +4,11 @@ last boundary.
 This module handles the work between boundaries, and `checkpointer` the work at them. The state is
 consistent (`is_whole`) once a step is applied or undone. While the optimizers run it is not, and
 must not be saved.
+
+A *deal* says which rank computes which units, and a rank's *block* is its units. The `regular` deal
+divides them evenly. After the loss of a rank, the recovery policy may use another: it keeps
+finished gradients of the failed attempt, *drops* units, or has *shadow* ranks mirror the units of
+others. A step is *refused* if one of its collectives fails.
 """
 
 from __future__ import annotations
@@ -157,12 +162,12 @@ class Stepper:
 
     @property
     def was_applied(self) -> bool:
-        """True if the most recent step was applied."""
+        """True if the most recent step was committed, whether it was applied or skipped."""
         return bool(self._outcome)
 
     @property
     def was_refused(self) -> bool:
-        """True if the most recent step failed and its units will be yielded again."""
+        """True if the most recent step was undone, for a retry or a rollback."""
         return self._outcome is False
 
     def has_data(self) -> bool:
@@ -431,6 +436,9 @@ class Stepper:
         return self._source.ids(self._counters.step + 1, unit)
 
     def _micros(self) -> Iterator[Micro]:
+        """Yield the micro-batches of one pass: this rank's units, the padding that a sharded model
+        needs, and the other ranks' units that `verify` recomputes.
+        """
         step = self._counters.step + 1
         if self._turn:
             self._update.allow_optimizer_step(Allowed.WITH_CLOSURE)
@@ -492,9 +500,10 @@ class Stepper:
         self._update.finish_unit(unit.unit, self._digest, micro.weight, None, unit.weight)
 
     def _take(self, step: int, number: int) -> Unit:
-        """Return a unit.
+        """Return a unit, from the loader or from those kept for a further pass.
 
-        The first step with a second pass reloads its units; later steps keep them between passes.
+        Units are kept only once the script has made a second pass (`run.update()`). The first step
+        with one therefore loads its units again.
         """
         block = self._cursor.block
         if self._turn and number == block[0] and len(self._held) != len(block):
@@ -534,6 +543,7 @@ class Stepper:
             )
 
     def _enter(self) -> None:
+        """Begin an attempt at the next step. After an undone one, `_put_back` has done a part."""
         if (deal := self._deal_of(self._counters.step + 1)) is not self._deal:
             self._deal = deal
             self._update.redeal(deal)
@@ -542,6 +552,7 @@ class Stepper:
             self._update.begin()
         if self._first.finished:
             self._update.resume(self._first.finished)
+        # A dropped unit enters the sum with weight 0, without being loaded.
         for number in set(deal.dropped).intersection(deal.units[self._roles.rank]):
             self._update.finish_unit(
                 number, unit_digest(ids := self._ids(number)), 0, None, len(ids)
@@ -623,7 +634,8 @@ class Stepper:
 def _interleave(settings: RunSettings, live: LiveState, data_ranks: int) -> int:
     """Return how many consecutive ranks take their units round-robin (see `core.order.units`).
 
-    If a unit's data depends on the rank that loads it, the run keeps its stored value.
+    That is the number of shards if any rank can load any unit. If a unit's data depends on the rank
+    that loads it, the run keeps its stored value, as far as that divides `data_ranks`.
     """
     grade = live.source.grade
     if grade == "exact" or (grade == "order-only" and settings.stored_interleave):

@@ -284,9 +284,9 @@ class StatefulLoader(_Share):
         self._loader = loader
         self._iterator: Iterator[Any] | None = None
         self._step = 1
-        self._held: list[Unit] = []
-        self._handed_out = 0
-        self._boundary: dict[str, Any] = {}
+        self._held: list[Unit] = []  # the units of `_step` that were read, for a retry
+        self._handed_out = 0  # how many of them this attempt has yielded
+        self._boundary: dict[str, Any] = {}  # the state before the first of them was read
         self._turn = 0  # incrementing it ends the iterators that `units` has returned
         self._epoch = 0
         self._batches_in_epoch = 0
@@ -342,6 +342,7 @@ class StatefulLoader(_Share):
             self._held = []
 
     def _pull(self, unit: int) -> Unit:
+        """Read the next batch as a unit. At the end of an epoch, begin the next one."""
         for _ in range(2):
             if self._iterator is None:
                 self._iterator = self._next_pass()
@@ -368,6 +369,8 @@ class StatefulLoader(_Share):
         """
         restored = self._restored
         self._restored = None
+        # torchdata has yet to apply the loaded state, or has applied it only to answer a
+        # `state_dict` call.
         is_unused = getattr(self._loader, "next_iter_state", None) or getattr(
             self._loader, "_initial_iter_for_state_dict", False
         )

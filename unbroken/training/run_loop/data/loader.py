@@ -374,6 +374,7 @@ class OrderedSource(IndexedUnits):
             self._order = self._order.resized(step, units, unit_size)
 
     def units(self) -> Iterator[Unit]:
+        # A rank may have no unit in the first step of a new group, and some in the next.
         first = self._units_of(self._step) or self._units_of(self._step + 1)
         if not first:
             return iter(())

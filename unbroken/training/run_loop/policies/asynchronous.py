@@ -2,7 +2,11 @@
 between two steps.
 
 Every change of membership is one `Session.regroup`. This module repeats it until it succeeds, and
-deals the next step (`core.order.deal`).
+then *deals* the next step: it assigns the units to the remaining ranks (`core.order.deal`). Each
+rank's `Report` says which step it has applied, and which units of the next it has finished.
+
+Under `--compensate replay`, the survivors compute the lost rank's units too. Otherwise those are
+*dropped*, and the step is journalled as approximated.
 """
 
 from __future__ import annotations

@@ -44,9 +44,11 @@ def ask_to_retry(
     *,
     can_stay: bool = False,
 ) -> Verdict:
-    """Report a failed step and return the agent's verdict, or the launcher's.
+    """Report a failed step, and return the verdict on it.
 
-    Raises StepLost if this process cannot continue.
+    The agent may let the same ranks retry the step. If a rank is lost, a process that `can_stay`
+    (`--survivors stay`) waits for the launcher's notice, and rejoins with the replacement. Raises
+    StepLost if this process cannot continue.
     """
     if attempt + 1 >= MAX_ATTEMPTS:
         raise StepLost(f"step {step} was refused {attempt + 1} times in place: {why}") from why

@@ -4,6 +4,11 @@ The launcher is the only authority on membership, and names the lost ranks in a 
 named after that notice, and lost ranks are not part of it, so nothing that they compute or send
 later can reach the others. Their commits are fenced by the next generation.
 
+A *view* is the launcher's attempt and the ranks that are lost in it. If rank 2 of 4 dies, the other
+three hold a *roll call* under the new view's name: each adds to a counter in a `TCPStore`, and
+waits until all have. They then connect as ranks 0 to 2. Once the replacement is ready, any of them
+can *admit* it in another roll call, and all four connect.
+
 Requests to a store run in a background thread, because they block for minutes if its node or a
 member has just died.
 """
@@ -91,7 +96,7 @@ class Membership:
         self.store: Any = None
         self.connected_s = 0.0
         self._context = context
-        self._is_outside = bool(environment(REPLACED_VARIABLE))
+        self._is_outside = bool(environment(REPLACED_VARIABLE))  # a replacement, not yet admitted
         self._notice: Notice | None = None
         self._changed = threading.Condition()
         self._address = _master({})
@@ -137,6 +142,8 @@ class Membership:
             address = _master(notice.env)
             key = f"{View(view.attempt)}/0"
             size = self.world_size - len(self.ranks)
+            # Watch the roll call of the full group, without adding to it, until all replacements
+            # have answered.
             self._lookup = view, self._start(lambda: self._count(address, key, 0, size, view))
         return self._lookup[1].done() and self._lookup[1].exception() is None
 
@@ -166,6 +173,7 @@ class Membership:
             self.view = view
             self._address = notice.store
             self._round = 0
+        # The replacements have been started, and no rank of a broken replica has yet to exit.
         are_coming = (
             notice is not None
             and notice.is_started

@@ -47,6 +47,10 @@ class MembersChange(Regroup):
     def level_state(
         self, context: RunContext, generation: Generation, own: Callable[[], Handover]
     ) -> Generation:
+        """Bring the ranks that lack the newest state up to date, each from its donor.
+
+        `own` returns what this rank's checkpointer hands over, which travels with the state.
+        """
         rank, donors = context.exchange.rank, self.membership.group.donors
         store, timeout_s = self.membership.store, context.collective_timeout_s
         if rank in donors:

@@ -1,8 +1,10 @@
 """Compare the gradients of shadows with those of the ranks that they mirror.
 
-Both hash each unit's gradient in the background, during its backward pass. The hashes enter a sum
-that travels with the step's flags and is 0 if they agree, so agreement costs no collective. After a
-mismatch the step is not applied but repeated a few times, which shows who was wrong.
+Under `--policy shadow`, a redundant rank (the *shadow*) computes the same units as another rank
+(their *owner*). Both hash each unit's gradient in the background, during its backward pass. The
+hashes enter a sum that travels with the step's flags and is 0 if they agree, so agreement costs no
+collective. After a mismatch the step is not applied but repeated `NUM_REPLAYS` times, which shows
+who was wrong.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ class ShadowCheck:
         self._weight = self._digest = 0
         self._is_enabled = True
         self._has_agreed = False
-        self._pair: tuple[int, int] | None = None
-        self._results: list[dict[int, int]] = []
+        self._pair: tuple[int, int] | None = None  # the shadow and the owner that have differed
+        self._results: list[dict[int, int]] = []  # their digests, in each attempt since
 
     @property
     def is_due(self) -> bool:
@@ -130,6 +132,7 @@ class ShadowCheck:
             )
             return False
         is_persistent = verdict.kind != "transient"
+        # A lasting fault may have begun just after the rank was last mirrored, a period ago.
         corruption = Corruption(
             step=step,
             kind="gradient",

@@ -7,6 +7,9 @@ so the grouping affects no bits (I14).
 
 A failed collective may still write to the buffer, so its sums are computed again instead of sent
 again.
+
+A *node* is a partial sum over some units, in the fixed tree of `core/order/tree.py`. Its *shift* is
+a power of two that is kept apart from it (`partial.py`). A *hop* is one all-to-all within a group.
 """
 
 from __future__ import annotations
@@ -118,6 +121,7 @@ class Bucket:
         """The peak size of the buffer, the other partial sums and the gradients of the current
         unit.
         """
+        # Bytes per element of a gradient and of a sum, which is float32 for half precision.
         own = self._dtype.itemsize
         wide = self._sum_type.itemsize
         held = self._shares.most_held
@@ -133,6 +137,7 @@ class Bucket:
         shares, (_, chunk) = self._shares, self._layout.chunks[0]
         if shares.world_size == 1:
             return 0
+        # The elements that arrive in each hop.
         first, *later = (
             len(hop.nodes) * chunk // (hop.stage.stride * hop.stage.size) for hop in shares.hops
         )
@@ -190,12 +195,14 @@ class Bucket:
 
         Args:
             groups: This rank's group in each hop.
+            nodes: The result of `take_nodes`.
 
         Raises:
             ExchangeFailed: A collective failed.
         """
         hops = self._shares.hops
         for start, stop in self._layout.chunks:
+            # `slices[n]` is the part of the chunk that this rank sums after n hops.
             slices = [self.flat[start:stop]]
             for over in groups:
                 slices.append(slices[-1].view(over.world_size, -1)[over.rank])
@@ -248,7 +255,8 @@ class Bucket:
     ) -> torch.Tensor | list[torch.Tensor]:
         """Send each member its slice of the `sources`.
 
-        Returns this rank's slice of each node of the hop, in the dtype of the sum.
+        `sources` are this rank's nodes, `over` is the hop's group, and a slice has `width`
+        elements. Returns this rank's slice of each node of the hop, in the dtype of the sum.
         """
         dtype = self._wire_type if hop is self._shares.hops[0] else self._sum_type
         rows = scratch.get(f"received {hop.stage.stride}", len(hop.nodes) * width, dtype).view(

@@ -72,6 +72,7 @@ class Clipper:
                 for p in parameters
                 if id(p) not in self._is_counted
             }
+            # An element that several ranks hold counts on the lowest of them.
             counted = [
                 g if self._is_counted[id(p)] else g.new_empty(0)
                 for p, g in zip(parameters, gradients, strict=True)
@@ -91,6 +92,7 @@ class Clipper:
     def _gathered_norm(
         self, exchange: Exchange, parameters: Sequence[torch.Tensor], gradients: list[torch.Tensor]
     ) -> torch.Tensor:
+        """Return the norm of versions 1 and 2: that of the whole gradients' norms, by dtype."""
         boxes = {i: box for i, p in enumerate(parameters) if (box := sharded.box_of(p)) is not None}
         norms = {i: _norm(g) for i, g in enumerate(gradients) if i not in boxes}
         if key := tuple(id(parameters[i]) for i in boxes):

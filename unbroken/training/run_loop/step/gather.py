@@ -75,6 +75,11 @@ class ShardGatherer:
     def _round(
         self, owners: Sequence[Sequence[int]], parts: Sequence[torch.Tensor]
     ) -> list[tuple[int, torch.Tensor]]:
+        """Send each shard to its tensor's owner, and return the tensors that this rank assembles.
+
+        `owners[rank]` has the numbers of the tensors that a rank owns in this round. A shard that
+        several ranks hold is sent by the first of them.
+        """
         rank, world_size = self._exchange.rank, self._exchange.world_size
         outgoing = [
             [_raw(parts[i]) for i in owned if self._senders[i].get(self._places[i].box) == rank]

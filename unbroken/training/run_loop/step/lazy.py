@@ -52,6 +52,7 @@ class LazyModules:
         ready = exchange.share(
             [name for name, tensor in self.pending.items() if not is_lazy(tensor)], set[str]
         )
+        # The lowest rank that has a tensor sends it, unless all ranks have it.
         first_here = ready[exchange.rank].difference(*ready[: exchange.rank]) - set.intersection(
             *ready
         )

@@ -85,8 +85,8 @@ class LiveBuffers:
 
     def __init__(self, models: ModelState) -> None:
         self._models = models
-        self._slots: dict[str, Slot] = {}
-        self._began: dict[int, torch.Tensor] = {}
+        self._slots: dict[str, Slot] = {}  # each buffer's module and attribute, by name
+        self._began: dict[int, torch.Tensor] = {}  # the values at the step's beginning, by id
         self.floats: list[torch.Tensor] = []
         self.integers: list[torch.Tensor] = []
         self.names: dict[int, str] = {}

@@ -30,8 +30,9 @@ class Allowed(enum.Enum):
 class Optimizers:
     """Steps the optimizers, at a cost of two Python calls each.
 
-    With `reads_norm`, the clip norm is read at once. Otherwise it is kept in `unread` and read with
-    the next step's losses.
+    A step with a non-finite clip norm is an anomaly. With `reads_norm`, the norm is read at once.
+    Otherwise it is kept in `unread` and read with the next step's losses, which saves a wait for
+    the device.
     """
 
     def __init__(self, state: TrainingState, *, reads_norm: bool) -> None:
@@ -90,19 +91,23 @@ class Optimizers:
 
     @property
     def have_run(self) -> bool:
-        """Return True if any optimizer stepped inside `with run.update()`.
+        """False if the run has a GradScaler, and no optimizer has stepped in `with run.update()`.
 
-        A GradScaler may have skipped all of them.
+        Without a scaler, the update always counts as applied.
         """
         return self._state.parts.scaler is None or any(self._ran.values())
 
     def run(
         self, clip_grad_norm: float | None, *, check_norm: bool, careful: bool
     ) -> tuple[bool, str]:
-        """Step the optimizers.
+        """Unscale and clip the gradients, and step the optimizers.
 
-        Returns whether they ran, and the anomaly that prevented it. A GradScaler overflow is not an
-        anomaly.
+        Returns whether they ran, and the anomaly that prevented it or "". A GradScaler overflow is
+        not an anomaly, and with a scaler the two checks are left out.
+
+        Args:
+            check_norm: Treat a non-finite clip norm as an anomaly.
+            careful: Scan every gradient for non-finite values, and read the norm at once.
         """
         scaler, optimizers = self._state.parts.scaler, list(self._state.parts.optimizers.values())
         if scaler is not None:

@@ -45,7 +45,11 @@ class EarlyStart:
 
     @contextmanager
     def watch(self, turn: int, unit: int, shift: int, weight: int) -> Iterator[None]:
-        """Wrap the backward of the rank's last unit. `turn` counts the passes over the batch."""
+        """Wrap the backward of the rank's last unit.
+
+        `turn` counts the passes over the batch. The other arguments describe the unit, and are
+        passed to `OrderedReduction.start`.
+        """
         if not self._is_enabled:
             yield
             return
@@ -83,10 +87,12 @@ class EarlyStart:
             self._hooks.popitem()[1].remove()
 
     def _accumulated(self, index: int, parameter: torch.Tensor) -> None:
+        """Take a parameter's finished gradient, and send the buckets that are now complete."""
         if not self._is_watching or len(parameter._post_accumulate_grad_hooks) > 1:
             return
         if not parameter.is_cpu:
             self._streams.add(torch.accelerator.current_stream(parameter.device))
+        # A gradient that is accumulated again after it was taken makes its bucket wrong.
         self.was_late |= index in self._taken
         self._is_enabled &= index not in self._seen and len(self._streams) < 2
         self._seen.add(index)

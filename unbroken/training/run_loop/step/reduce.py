@@ -4,9 +4,9 @@ whichever ranks computed them (I14).
     g = tree_sum(2^s_u g_u) / (sum(w_u) / N)    g_u: gradient of (w_u / N / 2^s_u) * loss_u,
         N: samples of a full step
 
-The shift s_u is 0 if a unit's weight is its sample count. For token weights, see
-`partial.py`. Half-precision gradients are summed in float32, others in their own dtype.
-A missing gradient counts as +0.0. If no unit has one, `.grad` stays None.
+Here w_u is the weight of unit u. Its *shift* s_u is 0 if that weight is its sample count. For token
+weights, see `partial.py`. Half-precision gradients are summed in float32, others in their own
+dtype. A missing gradient counts as +0.0. If no unit has one, `.grad` stays None.
 
 A rank adds tree neighbours among its own units immediately. Then the ranks exchange, in this order:
 
@@ -16,7 +16,8 @@ A rank adds tree neighbours among its own units immediately. Then the ranks exch
 3. The step's metadata, which says which tensors had a value on any rank.
 4. Those of these tensors that have no bucket yet.
 
-A tensor therefore gets a bucket with its first gradient, and frozen parameters cost nothing.
+A tensor without a bucket is *loose*. With its first gradient it becomes a *newcomer*, and gets a
+bucket. Frozen parameters therefore cost nothing.
 `requires_grad` is not consulted, because a script may change it at any time, and on some ranks
 only. At world size 1 there are no buckets and nothing is copied.
 """
@@ -104,9 +105,9 @@ class OrderedReduction:
         num_gradients: How many of the leading tensors are parameters. Their sums are divided by the
             step's share of `full_weight` and rounded to their dtype.
         full_weight: The weight of a full step. Defaults to one per unit.
-        interleave: See `blocks`.
+        interleave: How many consecutive ranks take their units round-robin.
         dealt: The units of each rank, instead of the regular blocks.
-        per_host: See `Shares`.
+        per_host: How many consecutive ranks share a host, or 0 to ignore hosts.
         bucket_bytes: Defaults to `BUCKET_BYTES`.
 
     Raises:
@@ -301,6 +302,8 @@ class OrderedReduction:
         """
         if self._exchange.world_size == 1:
             return self._reduce_alone(share_facts(self._exchange, facts, self.shares.most_units))
+        # A bucket has left with wrong contents if a gradient changed afterwards (`late`), or if it
+        # belongs to a discarded attempt (`_is_stale`).
         is_intact = not (facts.late or self._is_stale)
         try:
             for bucket in self.buckets[self._num_sent :]:
@@ -447,6 +450,7 @@ class OrderedReduction:
         self._thread.submit(exchange, uses=[bucket.flat, *staged])
 
     def _send_weights(self, thread: CommThread, over: Exchange) -> Future[Scaling]:
+        """Queue the gather of each rank's total weight and of the shifts of its partial sums."""
         shares = self.shares
         shifts = [
             max(self._shifts[unit] for unit in span(node, shares.num_units))

@@ -2,6 +2,10 @@
 
 `fsdp.py` calls this in place of FSDP2's reduce-scatter, once per *round* (backward pass).
 `core.order.schedule` plans the *stages*, each of which is an all-to-all within groups of ranks.
+
+Under HSDP with 2 replicas of 4 shards, each round exchanges within a replica, and leaves each rank
+its quarter of the replica's partial sums (*nodes* of the tree). After the last round, the two ranks
+with the same quarter each finish half of it, and gather the halves.
 """
 
 from __future__ import annotations
@@ -91,6 +95,7 @@ class ShardSums:
             nodes = self._exchange(
                 stage, schedule.num_rounds - 1, _values(nodes), (1, stage.size, size), out
             )
+        # Units that no rank has computed count as zero, so that the tree is complete.
         (total,) = _values(
             merge(
                 nodes | {node: Partial(NO_SHIFT, [None]) for node in schedule.dropped},
@@ -113,7 +118,11 @@ class ShardSums:
         shape: tuple[int, int, int],
         like: torch.Tensor,
     ) -> dict[Node, Partial]:
-        """Send `value.view(shape)[:, i]` of each value to member i, and merge what arrives."""
+        """Run one stage of round `number`, and return the merged nodes that this rank then holds.
+
+        `values` are this rank's nodes. Member i gets `value.view(shape)[:, i]` of each. New buffers
+        have the dtype and device of `like`.
+        """
         senders = self._schedule.senders(stage, self._rank, number)
         num_units = self._schedule.num_units
         nodes, size = [node for sender in senders for node in sender], shape[0] * shape[2]

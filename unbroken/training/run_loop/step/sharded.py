@@ -1,9 +1,11 @@
 """The step of a model with FSDP2, HSDP or tensor parallelism.
 
-FSDP2's gradients are reduce-scattered during each backward pass, along the same tree as unsharded
-gradients (I14). Forward and backward are collectives, so all ranks run the same number of rounds. A
-rank without a unit runs a padding micro-batch, whose results are discarded. Other parameters and
-the buffers are reduced by `Update`.
+FSDP2's gradients are reduce-scattered during each backward pass, along the same tree over units as
+unsharded gradients (I14). Other parameters and the buffers are reduced by `Update`.
+
+Forward and backward are collectives, so all ranks run the same number of them, called *rounds*.
+With 6 units on 4 ranks there are 2 rounds. In the second, two ranks have no unit left, and run a
+*padding* micro-batch, whose results are discarded.
 """
 
 from __future__ import annotations
@@ -178,6 +180,7 @@ class ShardedUpdate(Update):
             )
 
     def _install(self, modules: list[tuple[str, Any]], schedule: Schedule) -> None:
+        """Replace the reduction of FSDP2 modules that all have `schedule.shards` shards."""
         # FSDP2 skips the reduce-scatter, so `Update` reduces these gradients.
         if schedule.shards == 1:
             self._undone += [fsdp.replace_reduction(module, None) for _, module in modules]
@@ -214,9 +217,10 @@ class ShardedUpdate(Update):
                 all_to_all_once(group, stage.size, device).wait()
 
     def redeal(self, deal: Deal) -> None:
-        """Reduce over this deal's units from the next step on, and plan its rounds.
+        """Follow another `Deal`, or assignment of units to ranks, from the next step on.
 
-        A shadow's rounds are padding for the reduce-scatter, and dropped units need no round.
+        The units that a shadow only recomputes count as padding in the reduce-scatter. Dropped
+        units need no round.
         """
         super().redeal(deal)
         computed = deal.units
@@ -296,7 +300,10 @@ class ShardedUpdate(Update):
         current.number += 1
 
     def _share_weights(self, shift: int, weight: int) -> None:
-        """All-gather this round's shifts and weights, which depend on `micro.weight`."""
+        """All-gather the weights of this round's units, and their shifts (see `partial.py`).
+
+        They are not known earlier, because the script may set `micro.weight`.
+        """
         try:
             rows = self._exchange.gather_rows(np.array([shift, weight]), aside=True)
         except ExchangeFailed:
@@ -343,6 +350,7 @@ class ShardedUpdate(Update):
             reduced.facts.flags = share_facts(
                 self._world, RankFacts((), reduced.facts.flags), 0
             ).flags
+            # Turn data-parallel ranks into global ones.
             reduced.facts.units["rank"] *= self._roles.degree
         return reduced
 

@@ -1,8 +1,14 @@
-"""Who holds which partial sums of an unsharded gradient, and the hops in which they meet.
+"""Plan who holds which partial sums of an unsharded gradient, and the hops in which they meet.
 
-A flat all-to-all would send every rank's gradient over the network. So the ranks of a host first
-merge their sums, each on its own slice, and only the merged slices cross the network. The hops
-decide where each addition of the tree happens, and affect no bits (I14).
+Gradients are summed along a fixed binary tree over the step's units (`core/order/tree.py`). A
+*node* of that tree is the partial sum of the units below it, and a rank's *cover* is the fewest
+nodes that stand for its units. A *hop* is an all-to-all within a group of ranks: each member sends
+every other one a slice of its nodes, and merges the slices that it receives.
+
+One hop among all ranks would send every rank's gradient over the network. With 2 hosts of 4 ranks,
+the first hop is therefore inside each host. Each rank then has a quarter of its host's sum, and
+only that crosses the network in the second hop. The hops decide where each addition of the tree
+happens, and affect no bits (I14).
 """
 
 from __future__ import annotations
@@ -35,6 +41,7 @@ class Hop:
         self, stage: Stage, rank: int, covers: Sequence[Sequence[Node]], num_units: int
     ) -> None:
         self.stage = stage
+        # After the earlier hops, a member has the merged nodes of `stride` consecutive ranks.
         firsts = (member - member % stage.stride for member in stage.members(rank))
         sent = [join(chain(*covers[first : first + stage.stride]), num_units) for first in firsts]
         self.sends = _sends(sent)
@@ -81,6 +88,7 @@ class Shares:
     @cached_property
     def most_held(self) -> int:
         """The most partial sums that a rank holds while it computes a further unit."""
+        # It holds its `i` finished nodes, and up to one sum for each level of the next one.
         return max(
             i + (len(span(node, self.num_units)) - 1).bit_length()
             for nodes in self.covers
@@ -88,9 +96,10 @@ class Shares:
         )
 
     def hop_shifts(self, table: Indices) -> list[Indices]:
-        """Return the shift of each node of each hop.
+        """Return the shift of each node of each hop, which is the largest shift of its units.
 
-        `table` has the shifts of the `covers`, by turn and rank.
+        A shift is a power of two that is kept apart from a sum (`partial.py`). `table[i, rank]` is
+        that of node i of the rank's cover.
         """
         sends, first_units = self._first_units
         by_unit = np.full(self.num_units, NO_SHIFT)
@@ -103,6 +112,7 @@ class Shares:
 
     @cached_property
     def _first_units(self) -> tuple[NDArray[np.bool_], Indices]:
+        """The entries of a `hop_shifts` table that have a node, and each such node's first unit."""
         sends = _sends(self.covers)
         return sends, np.array(
             [

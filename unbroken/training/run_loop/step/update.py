@@ -4,6 +4,10 @@ ranks or by none.
 The order is `begin`, then each unit (reset the buffers, run the user's forward and backward, store
 the gradient), `reduce` and `apply`. Only buffers change before `reduce` returns, so restoring them
 undoes a failed attempt.
+
+An *attempt* is one try at a step. A *pass*, or turn, is one iteration over its units, and only
+`run.update()` makes several. A *deal* assigns the units to the ranks. Under the shadow policy, a
+rank may also *mirror* another rank's units: it computes them without contributing them.
 """
 
 from __future__ import annotations
@@ -115,12 +119,12 @@ class Update:
         self._deferred: list[Callable[[], None]] = []
         self._layout: list[Any] | None = None
         self._is_layout_checked = False
-        self._reduced: list[nn.Parameter] = []
+        self._reduced: list[nn.Parameter] = []  # the parameters in `reduction`
         self._turn = 0
         self.collected: list[_Unit] = []
         self.optimizers = Optimizers(state, reads_norm=exchange.device.type == "cpu")
         self._undone: list[Callable[[], None]] = []
-        self._epochs: list[Any] | None = None
+        self._epochs: list[Any] | None = None  # the schedulers' `last_epoch` after the last step
         self._refresh_layout()
         if silence and self._reduced:  # otherwise DDP or FSDP2 reduces all gradients
             exchange.prepare_stages(self.reduction.shares.stages)
@@ -138,7 +142,8 @@ class Update:
     def _refresh_layout(self) -> None:
         """Rebuild the reduction if a tensor was added, replaced or resized.
 
-        Call before the first unit of a pass is added.
+        Its tensors are, in this order: the gradients, the float buffers, and for each sparse
+        parameter a vector that marks the used rows. Call before the first unit of a pass is added.
         """
         if not self._state.is_sharded:  # FSDP2 swaps a module's parameters as it runs
             self._parameters = self.optimizers.parameters = list(self._state.parameters().values())
@@ -298,6 +303,9 @@ class Update:
             torch._foreach_mul_(gradients, share)
 
     def _share(self, weight: int, samples: int | None) -> float:
+        """Return the factor of a unit's loss: its share of a full step's weight, without the power
+        of two (*shift*) that `partial.py` keeps apart.
+        """
         return math.ldexp(weight / self._full_weight, -_shift(weight, samples))
 
     @torch.no_grad()
@@ -345,6 +353,7 @@ class Update:
             ]
         rows = [_touched_rows(p.grad) if weight else None for p in self._sparse]
         self._clear_gradients()
+        # Float buffers become a weighted mean: `_deliver` divides their sum by the total weight.
         scale = math.ldexp(weight, -shift)
         floats = [
             b.to(sum_type(b.dtype)) * scale if weight and not buffers.is_resized(b) else None
@@ -396,10 +405,9 @@ class Update:
         )
 
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:
-        """Run the collectives.
+        """Sum the units' gradients and buffers over all ranks, and combine the ranks' `flags`.
 
-        If they raise ExchangeFailed, the state is still that of the step's start.
-
+        If a collective raises ExchangeFailed, the state is still that of the step's start.
         `waiting` is called once this rank's own work, including the device's, is done and it only
         waits for others.
         """

@@ -4,6 +4,9 @@ A wrong gradient reaches all replicas alike, so comparing replicas cannot find i
 round* every data-parallel rank recomputes one unit of another rank. A round therefore takes the
 time of one unit and tests every device. After a mismatch, up to three ranks replay the unit several
 times to find out who was wrong. All this happens before the step's gradients are reduced.
+
+The rank that computes a unit for the step is its *owner*, and the one that recomputes it is its
+*checker*. With `verify=0.05` and 4 units for each rank, every fifth step has one check round.
 """
 
 from __future__ import annotations
@@ -217,6 +220,12 @@ class Verifier:
     def _replay(self, checker: int, position: int, table: NDArray[np.int64]) -> Iterator[Micro]:
         """Have the owner of a disputed unit, its checker and a third rank compute it again, and
         report the verdict.
+
+        Args:
+            checker: The checker's data-parallel rank.
+            position: The check round in which the digests have differed.
+            table: The digests of `_check`, indexed by global rank, by 0 for the owned unit or 1 for
+                the checked one, and by round.
         """
         rank = self._roles.rank
         size = self._roles.world_size
@@ -242,6 +251,8 @@ class Verifier:
                 for member in panel
             }
             first = {checker * degree + lane: by_checker, owner * degree + lane: by_owner}
+            # A single rank is its own checker, so `first` has room for only one result. It gets the
+            # one that the replay has not repeated.
             if size == 1 and by_owner == replays[lane][0]:
                 first = {lane: by_checker}
             if by_owner != by_checker:
@@ -282,6 +293,7 @@ class Verifier:
             )
             return
         ranks = tuple(sorted({rank for verdict in verdicts for rank in verdict.ranks}))
+        # If no check has passed in this process, go back by the steps between two checks.
         period = math.ceil(1 / (coverage.budget * self._most_units))
         verified_step = step - period if coverage.verified_step is None else coverage.verified_step
         corruption = Corruption(
