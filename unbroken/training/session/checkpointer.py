@@ -1,8 +1,14 @@
 """Carry out what `snapshots/decision.py` chooses at each boundary, and serve requests to save.
 
-    flags       what this rank knows goes out with the step
-    stepped     the step is journalled
-    boundary    decide from the flags of all ranks, then act
+The loop's driver makes three calls for each step:
+
+    flags       returns what this rank knows, which the step's collective combines for all ranks
+    stepped     journals the step
+    boundary    decides from the combined flags, then takes a snapshot if one is due
+
+A snapshot *for storage* becomes a checkpoint. A *memory snapshot* only stays in its slot. Under the
+async and shadow policies, the survivors of a failure *regroup* and get a new `Checkpointer`, which
+continues the old one's work (`handover`, `take_over`).
 
 `persistence.py` follows a snapshot until it is durable, and `ending.py` has the end of the run.
 """
@@ -125,6 +131,7 @@ class Checkpointer:
             counters.step,
             is_sharded=context.live.state.is_sharded,
         )
+        # A bug or a lack of memory costs only one snapshot, and the next one is tried as usual.
         attempt = partial(OptionalPart, "a snapshot", is_own=is_fault_of_snapshot, stays_on=True)
         self._for_storage = attempt(on_off=self._report_error)
         self._for_memory = attempt(on_off=self._report_error_in_memory)
@@ -142,6 +149,7 @@ class Checkpointer:
         self.weight_bytes = 0
         self._milestone_step = -1
         self._repeated_step = plan.step if plan.early else -1
+        """The step of a restored early snapshot, whose boundary comes without a step's flags."""
 
     @property
     def generation(self) -> int:
@@ -170,7 +178,7 @@ class Checkpointer:
 
     @property
     def _is_passed_by_replay(self) -> bool:
-        """True at the steps that `unbroken materialize` only passes through."""
+        """True at the steps that `unbroken materialize` recomputes, but does not save."""
         return self._replay is not None and not self._replay.keeps(self._counters.step)
 
     def reserve(self, gradient_bytes: int) -> MemoryPlan:
@@ -257,7 +265,7 @@ class Checkpointer:
         )
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
-        """Journal a step that all ranks applied.
+        """Journal a step that all ranks applied. `attempt` counts the retries of this step.
 
         Raises Refused if a step of `unbroken materialize` differs from its record.
         """
@@ -332,7 +340,7 @@ class Checkpointer:
         return action.stops
 
     def _observe(self, flags: Flags, record: BoundaryRecord) -> None:
-        """Take in the step record, and what has become of the earlier snapshots."""
+        """Account for the step record, and for the outcomes of earlier snapshots."""
         self._take_in(flags, record)
         if self._replay is not None:
             self._replay.boundary(self._counters)
@@ -368,6 +376,7 @@ class Checkpointer:
             case Snapshot.REQUIRED:
                 self.save(action.request)
             case Snapshot.PERIODIC:
+                # Once the storage has fallen behind, training waits only briefly for a slot.
                 wait_s = SLOT_WAIT_S if self._schedule.is_behind else LEAVE_WAIT_S
                 self.snapshot(milestone=False, wait_s=wait_s, overlap=step > self._first_step)
             case Snapshot.MEMORY:
@@ -391,6 +400,7 @@ class Checkpointer:
         self._schedule.set_due(self._schedule.due or flags.snapshot_next)
 
     def _take_in(self, flags: Flags, record: BoundaryRecord) -> None:
+        """Adopt a step record's outline, which lists the state's pieces, and charge its cost."""
         self.snapshots.frozen_checks.conclude(is_missing=flags.memory_missing)
         if record.outline is not None:
             self._outline = record.outline
@@ -499,6 +509,7 @@ class Checkpointer:
         return self._attempt(self._for_storage, can_flatten)
 
     def _attempt(self, part: OptionalPart, action: Callable[[], object]) -> bool:
+        """Return True if `action` has succeeded. An error of ours is reported through `part`."""
         return not self._context.saving.is_off and bool(part.call(action))
 
     def _capture(self, *, milestone: bool, wait_s: float, explicit: bool, overlap: bool) -> bool:
@@ -517,7 +528,8 @@ class Checkpointer:
         self.journal.flush_metrics()
         began_s = COST_CLOCK.monotonic()
         num_unsaved = self.num_unsaved
-        # A cautious snapshot also saves per rank the pieces that may have begun to differ.
+        # A cautious snapshot also saves per rank the pieces that may have begun to differ. It is
+        # not needed if the ranks have compared their state since this step.
         is_cautious = not overlap and not self.integrity.knows_differences
         # Walking the state would take as long as several short steps, so the outline lists it.
         follows_plan = overlap and self._memory.are_steps_short
@@ -564,6 +576,7 @@ class Checkpointer:
             self._reject(reason, RETRIED)
 
     def _reject(self, reason: str, remedy: str) -> None:
+        """Journal a failed save, and report that the run is not protected (I21)."""
         step = self._counters.step
         self.journal.note(SAVE_FAILED.record(step, {"reason": reason}))
         self.protection.reject(step, reason, remedy)
@@ -624,6 +637,7 @@ class Checkpointer:
             self._copy_now(point, began_s)
 
     def _trail(self, point: StepPoint, recorded: Recorded, began_s: float) -> None:
+        """Begin a trailing snapshot: the step record, and large tensors that a thread copies."""
         digest = self.integrity.checksums.prepare
         is_polite = self._memory.cores.exist()
         try:
@@ -753,6 +767,7 @@ class Checkpointer:
         self.snapshots.stop_expecting()
         self.snapshots.count_as_saved(min(handover.saved_step, step - 1))
         self._schedule.take_over(handover.saved_s + shift_s, is_owed=owed.periodic)
+        # Fault injection reads the step and the generation from here.
         position[:] = [step + 1, self.generation]
 
         # A milestone cannot wait for the next boundary. Only the new generation's plan tells

@@ -147,6 +147,7 @@ class RunContext:
         return choose_head(directory, self.config)
 
     def _describe_job(self) -> JobFacts:
+        """Describe this launch. Its `start` digest also covers the seed, the units and the data."""
         source, job = self.live.source, self.driver.describe_job()
         fixed = repr([job.start, self.config.seed, self.config.units, source.facts()])
         return replace(job, start=text_digest(fixed)[:16])
@@ -185,8 +186,8 @@ class RunContext:
     def can_stay(self) -> bool:
         """Return True if this process can keep running while another rank is replaced.
 
-        Under the barrier policy it cannot if the script opens several runs or has run its own
-        collectives, which the new process would repeat alone and hang in.
+        Under the default policy, it cannot if the script opens several runs or has run its own
+        collectives. The new process would repeat those alone, and hang.
         """
         if self.settings.policy.continues:
             return True

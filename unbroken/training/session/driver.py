@@ -96,7 +96,11 @@ class Driver(ABC):
 
     @abstractmethod
     def accept(self, plan: Plan) -> Plan:
-        """Return the plan without those differences in the data that the loop can follow."""
+        """Return the plan, with the stored data settings changed to today's where that is allowed.
+
+        An external loop may have another batch size, for example. Any difference that is left
+        refuses the start.
+        """
 
     @abstractmethod
     def adopt(self, settings: RunSettings, plan: Plan, world_size: int) -> RunSettings:

@@ -1,12 +1,16 @@
 """End a run: save its last step, and wait until that is durable.
 
-On slow storage or in an outage, the wait is left to the exit of the process, so that the script's
-code after the training need not wait, unless it opens a run.
+On slow storage or in an outage, the wait is put off until the process exits or opens the run again.
+The script's code after the training, such as its own save, then need not wait.
 
-A script that relies on our saves has no other copy of its result. If its last checkpoint cannot be
-written, the job waits as in any outage, and then exits with 5. So does any job whose last
-checkpoint is a milestone, or does not reach `copy_to`, because the node's disk may go with the job.
-It waits for those at its exit, when the script has saved its own model.
+A last checkpoint that cannot be stored is usually only a warning, because an attached job saves its
+own result. In these cases, the job waits as in any outage, and then exits with 5:
+
+- The script relies on our saves, and so has no other copy of its result.
+- The checkpoint is a milestone.
+- It does not reach `copy_to`. The node's disk may go with the job.
+
+An attached job waits for the last two at its exit, when it has saved its own model.
 """
 
 from __future__ import annotations
@@ -152,6 +156,7 @@ class Ending:
             self._leave_to_exit(link)
 
     def _leave_to_exit(self, link: AgentClient) -> None:
+        """Keep the link to the agent, and wait for the last checkpoint when the process exits."""
         self._connections.watchdog.stop()
         link, key = link.hand_off(), (os.getpid(), self._run_key)
         _waits[key] = partial(self._wait_at_exit, link)
@@ -186,8 +191,10 @@ class Ending:
         self._connections.link.settle(self._snapshots.pending, timeout_s, aloud=self._is_first_rank)
 
     def _leaves_write_to_exit(self, timeout_s: float) -> bool:
-        """Return True if the last snapshot is still being written when the script's patience is
-        over, or has met an outage and must be written again.
+        """Return True if the wait for the last checkpoint is put off until the exit.
+
+        That is so if its write takes longer than `Checkpointer.patience_s`, or has met an outage
+        and must be repeated.
         """
         pending = self._snapshots.pending
         patience_s = self._checkpointer.patience_s(timeout_s)

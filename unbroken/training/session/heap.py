@@ -71,6 +71,7 @@ def prefault_heap(
 
 
 def _keep(size_bytes: int) -> bool:
+    """Make glibc keep this much free heap. Returns False if the allocator is left as it is."""
     if (
         size_bytes <= 2 * _MMAP_BYTES
         or platform.libc_ver()[0] != "glibc"

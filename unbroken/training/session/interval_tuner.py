@@ -1,8 +1,11 @@
-"""Adapt the time between checkpoints while training. Only rank 0 does, in one of three ways.
+"""Adapt the time between checkpoints while training. Only rank 0 does, in one of three ways:
 
-Without `lose_at_most`, the interval is *paced*: it grows if the storage is slow. With
-`lose_at_most="auto"`, it is *tuned* from the measured costs. With `--steer`, it is *steered* by the
-decisions of `training/steering.py`.
+- *paced*, without `lose_at_most`: the interval grows if the storage is slow (`pace`).
+- *tuned*, with `lose_at_most="auto"`: it follows from the measured costs (`saved`).
+- *steered*, with `--steer`: it follows the decisions of `training/steering.py` (`_steer`).
+
+The plan travels with a step's flags, so it looks ahead. With 7 steps finished, the flags of step 8
+say whether a checkpoint follows step 9. They also say how many quiet steps follow step 8.
 """
 
 from __future__ import annotations
@@ -112,8 +115,10 @@ class IntervalTuner:
         self._paced: Committed | None = None
         self._first_interval = config.interval
         self._growth = 1.0
+        """The expected size of later checkpoints, divided by that of step 0."""
         self._first_step = plan.step
         self._lost_step = plan.last_step + 1
+        """The first step that the journal of the failed generation lacks."""
         self._has_restarted = plan.generation > 0
 
     @property
@@ -227,7 +232,7 @@ class IntervalTuner:
         return self._is_pacing and is_writing and not is_overdue
 
     def pace(self, generation: int) -> None:
-        """Fit the default interval to the newest write."""
+        """Estimate `write_s` from the newest write, and fit the default interval to it."""
         committed = self._connections.link.committed
         if committed is not None and committed is not self._measured:
             self._measured = committed

@@ -57,7 +57,9 @@ class JournalClient:
         self.is_muted = False
         self._world_size = world_size
         self._aligned_s = 0.0
+        """When the start-up ended."""
         self._compensated_s = 0.0
+        """When the last step that the failed generation had journalled was finished again."""
         self._unsent: list[Record] | None = None
         self._uncovered: deque[StepRecord] = deque(maxlen=MAX_UNCOVERED)
         self._uncovered_metrics: deque[EventRecord] = deque(maxlen=MAX_UNCOVERED)
@@ -90,16 +92,17 @@ class JournalClient:
         journal = JournalClient(link, plan, self._rank, self._world_size)
         journal.keeps_backlog = self.keeps_backlog
         journal._aligned_s = journal._compensated_s = self._aligned_s
-        clock = [
+        # A record's `clock` names its generation, which is now the new one.
+        steps = [
             msgspec.structs.replace(r, clock=((plan.generation, r.step, self._world_size),))
             for r in kept
         ]
-        journal._uncovered.extend(clock)
+        journal._uncovered.extend(steps)
         metrics = [
             event for event in self._uncovered_metrics if event.step > plan.point.last_boundary
         ]
         journal._uncovered_metrics.extend(metrics)
-        records: list[StepRecord | EventRecord] = [*clock, *metrics]
+        records: list[StepRecord | EventRecord] = [*steps, *metrics]
         # A step stays before its metrics.
         in_order = sorted(records, key=lambda record: record.step)
         journal.write(CONTINUED.record(plan.step, {"steps": len(kept)}), *in_order)

@@ -58,9 +58,9 @@ def is_initial(older: OlderCheckpoint) -> bool:
 
 
 def step_without_loss(context: RunContext, step: int, lacks_loss: LacksLoss) -> int | None:
-    """Return the newest recent checkpoint before `step` that `lacks_loss` accepts, or None.
+    """Return the step of the newest checkpoint before `step` that `lacks_loss` accepts, or None.
 
-    Uses no collectives.
+    Only recent checkpoints count. Uses no collectives.
     """
     try:
         repository = Repository.open(tier_at(context.settings.directory), context.config.lineage)

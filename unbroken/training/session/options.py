@@ -81,6 +81,7 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
             f"{context.settings.directory} holds checkpoints of a Store, not a run: "
             "use another folder"
         )
+    # None means that the script has not passed the option.
     mine = {
         "seed": config.seed,
         "units": config.units,

@@ -1,4 +1,8 @@
-"""Follow a snapshot until it is durable, and replace the agent if it is lost on the way."""
+"""Follow a snapshot until it is durable, and replace the agent if it is lost on the way.
+
+The newest snapshot for storage is the *pending*, or *expected*, one. The agent reports its
+*outcome*: a commit or a failure. To *stop expecting* it means that nothing waits for that.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class Persistence:
 
     @property
     def has_saved_step(self) -> bool:
-        """True if the newest snapshot is of the current step."""
+        """True if the newest snapshot for storage is of the current step."""
         return self._snapshots.saved_step == self._counters.step
 
     @property

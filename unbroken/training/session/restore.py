@@ -4,9 +4,13 @@
 coordinator has planned, and a damaged source leads to a new plan. After loading, the live state is
 hashed and compared with what was saved (I3, I5).
 
-Hashing the live state instead of the slot finds both corrupt memory and load code that changes a
-tensor. Those checksums prove that the live state is the snapshot. The state root only names it, so
-the agent computes that later, from the slots that it holds until then.
+For a memory snapshot, the live tensors are hashed instead of the slot. One pass then finds both
+corrupt memory and load code that changes a tensor. These checksums prove that the live state equals
+the snapshot. The state root is needed only to identify that state, so the agent may compute it
+later, from its slots.
+
+A *fault* is a rank's `_Found` that names a damaged object. A rank's *own* pieces are those that it
+does not share, such as its generators. A rank that a larger job has added has none stored.
 """
 
 from __future__ import annotations
@@ -80,7 +84,8 @@ class _Found(Struct, frozen=True):
 class Restorer:
     """Performs one restore. Its results are attributes, which `Generation` describes.
 
-    `resident` has the tensors of a survivor or hot standby, which may already hold the step.
+    `resident` has the large tensors that this process holds from before, as a survivor of a failure
+    or a hot standby. Those that already equal the step are not read again.
 
     Call `load`, then `verify`, on all ranks. The ranks share what they find before each decision,
     so all take the same branch.
@@ -215,9 +220,10 @@ class Restorer:
         return loaded, []
 
     def _establish_root(self, plan: Plan, loaded: Loaded, found: list[_Found]) -> str:
-        """Compute the root together unless every rank's source vouches for it, or the agent will.
+        """Set `loaded.root`, and return why it is not the planned root, or "".
 
-        Returns why it is not the planned one, or "".
+        If each rank's source has come with a root, nothing is computed. Otherwise the ranks compute
+        it together, unless they can leave that to the agent.
         """
         if not all(one.root for one in found):
             held = (
@@ -238,7 +244,9 @@ class Restorer:
         return ""
 
     def _leaves_root_to_agent(self, plan: Plan, found: list[_Found]) -> bool:
-        # A step and a generation must name the snapshot. A milestone may be its step's second one.
+        """Return True if the ranks have read a memory snapshot exactly as it was taken."""
+        # A step and a generation must identify the snapshot. That rules out a milestone, which may
+        # be the second snapshot of its step.
         is_named = plan.source == "memory" and plan.is_trained and not plan.milestone
         has_same_ranks = plan.stored_world_size == self.exchange.world_size
         return is_named and has_same_ranks and all(one.is_as_captured for one in found)
@@ -483,6 +491,8 @@ class Restorer:
                 "re-initialises)"
             )
 
+        # In an external loop, the user may allow a failed check of small values, such as a
+        # scheduler's. Wrong weights or optimizer state always end the start.
         if any(not pointer.startswith(_BESIDE_WEIGHTS) for pointer in wrong):
             run_part(StepDown("snapshots", self._settings.directory), refuse)
         elif wrong:

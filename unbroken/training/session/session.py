@@ -100,6 +100,7 @@ class Session:
         self.is_superseded = False
         self.paused_by = ""
         self._is_cut_short = False
+        """A stop request or an error ends the loop, so the training does not count as finished."""
         self._device_reports: DeviceReports | None = None
         self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
         self.counters = self.generation.counters
@@ -205,6 +206,7 @@ class Session:
         if not context.settings.policy.continues:
             exchange = self.exchange
             context.connections.launcher.on_notice = lambda notice: exchange.interrupt()
+        # Tell the launcher whether this process can keep running while another rank is replaced.
         context.connections.launcher.report("stays" if context.can_stay() else "leaves")
 
     @unchanging()
@@ -306,7 +308,12 @@ class Session:
     def _recording(
         self, flags: Flags, *, is_resumable: bool, early: bool
     ) -> Iterator[BoundaryRecord]:
-        """Leave the step record, from which a failure in the next step is rescued."""
+        """Leave the step record, from which a failure in the next step is rescued.
+
+        Args:
+            is_resumable: A restart could continue from this point.
+            early: The point is before the step's evaluation or save, and not its boundary.
+        """
         checkpointer = self.checkpointer
         settings = self.context.settings
         protected = Protected(
@@ -368,7 +375,7 @@ class Session:
             self.stop_and_exit()
 
     def stop_and_exit(self) -> NoReturn:
-        """Commit the current boundary and exit with code 0."""
+        """Commit the current boundary and exit. `StopRequest.exit` chooses the exit code."""
         with suppress(ExchangeFailed):
             self.stop.agree(self.exchange.share(self.stop.signalled(), Signalled))
         facts = with_stop_cause(self.stop.facts) if self.exchange.rank == 0 else self.stop.facts
@@ -507,6 +514,7 @@ class Session:
         )
 
     def _arm_faults(self) -> None:
+        """Arm the fault injection that the environment asks for, if any."""
         context = self.context
         arm_from_environment(
             self.exchange.rank,

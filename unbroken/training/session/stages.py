@@ -1,5 +1,8 @@
 """The stages of `Session.recover`, in its order.
 
+A recovery either *loads* a stored state (`load`, `verify`) or *keeps* the live one (`keep`), as its
+cause says (`causes.py`). Either way, the new generation descends from a stored step.
+
 All ranks run each stage together. Collectives are matched by their order, so a condition that
 guards one must be equal on all ranks.
 """
@@ -160,6 +163,8 @@ class Stages:
         context = self._context
         match cause:
             case Start() | Rejoin():
+                # An external loop's first resume may go back further than it must, so that it has
+                # steps to compare with their first attempt.
                 may_repeat = context.settings.is_followed and context.config.trial is None
                 return self._ask(
                     resume=context.config.resume,
@@ -188,6 +193,7 @@ class Stages:
         context = self._context
         if plan.run_id != self._run_id or (plan.source == "fresh" and self._has_saved):
             raise SaveFailed(REMOVED)
+        # The checkpoint is of a generation that this process has not opened.
         if 0 <= self._newest_tried < plan.stored_generation:
             text = (
                 "another job has continued this run meanwhile, so this one can commit nothing. "
@@ -410,6 +416,7 @@ class Stages:
             raise SaveFailed(REMOVED)
 
     def _ask(self, *, from_peers: bool = True, **terms: Any) -> Plan:
+        """Request a restore plan. `terms` are further fields of `Begin`."""
         context = self._context
         restarts, elsewhere = must_find(context.settings.directory, attempt(), opened_so_far())
         begin = Begin(
@@ -462,4 +469,5 @@ class Stages:
         )
 
     def _mark(self, moment: str) -> None:
+        """Note that a phase of the recovery has ended. See `RunContext.moments`."""
         self._context.moments[moment] = self._context.settings.clock.monotonic()

@@ -1,6 +1,7 @@
 """What a hot standby does in `Run(...)` until it is promoted.
 
-The aim is a short restore. If it can, the standby loads each new checkpoint into its own tensors.
+A hot standby has run the script's set-up, and is *promoted* when it replaces a worker. Until then
+it prepares a short restore. If it can, the standby loads each new checkpoint into its own tensors.
 Otherwise, as with a sharded model, it takes the page faults of its restore beforehand: it maps its
 rank's slots, and touches the host memory that it will fill.
 """

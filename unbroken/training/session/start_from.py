@@ -57,6 +57,7 @@ def load_source(
     any, all try an older checkpoint.
     """
     need_bytes = 0 if state.is_sharded else reader_bytes(spec.source)
+    # After a failed read, only the checkpoints before the step `below` are tried.
     below: int | None = None
     passed: list[str] = []
     attempt = 0

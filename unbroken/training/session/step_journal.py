@@ -1,6 +1,8 @@
 """Journal the course of a generation: its start, each step, the pauses between steps, and its end.
 
-After a resume, it also compares the repeated steps with their first attempts.
+After a resume, it also compares the repeated steps with their first attempts. If a job fails in
+step 13 and resumes from step 10, `RecomputedSteps` compares steps 11 and 12. Step 13 is the
+*interrupted* one, which each rank compares itself. `differing_step.py` acts on a difference.
 """
 
 from __future__ import annotations
@@ -245,6 +247,10 @@ class StepJournal:
             self._note_overhead(now_s)
 
     def _note_overhead(self, now_s: float) -> None:
+        """Journal the time that unbroken has taken so far, at doubling gaps of up to a minute.
+
+        Each event repeats the figures of the first one, as `early_seconds` and `early_of_s`.
+        """
         spent_s = METER.total_s
         began_s, before_s = self._metered_from = self._metered_from or (now_s, spent_s)
         of_s = now_s - began_s
@@ -295,6 +301,7 @@ class StepJournal:
         self._journal_comparison(comparison, self.plan.stored_generation)
 
     def _journal_comparison(self, comparison: Comparison, generation: int) -> None:
+        """Act on a difference, or journal an agreement if it covers a new kind of result."""
         step = self._counters.step
         if comparison.differing:
             self._judge_difference(comparison)
@@ -335,6 +342,7 @@ class StepJournal:
         return is_approximate or (may_reorder and comparison.evidence == "result")
 
     def _is_noise(self, comparison: Comparison) -> bool:
+        """Return True if the job's results differ even between two starts from one snapshot."""
         context, recomputed = self._context, self._recomputed
         assert self._applied is not None
         if recomputed is not None and recomputed.tried:

@@ -78,6 +78,11 @@ class TrialCourse:
         return step >= self._trial.last_step
 
     def _observe(self, step: int, exchange: Exchange) -> None:
+        """Plan an open-ended trial from the events that the ranks have seen in this step.
+
+        The first event of each kind makes the step a *point*, at which the folder is copied. An
+        epoch that takes too long gets a *cut*, at which `--loops` ends it.
+        """
         course = self._course
         own = sorted(PROGRESS.events), self._clock.monotonic()
         PROGRESS.events.clear()
