@@ -123,7 +123,7 @@ class OwnLoopDriver(Driver):
         return options
 
     def contradictions(self, settings: RunSettings, plan: Plan, world_size: int) -> list[str]:
-        """Name no setting, but refuse a run whose release has found another loop or state."""
+        """Return no contradictions. Raises Refused for an old `--loops` run (`upgrade.py`)."""
         if plan.options.get("loop") == "foreign":
             require_same_search(settings.directory, plan.options, self.data.facts())
         return []

@@ -152,8 +152,10 @@ class GradientNorm:
             self._add(get_total_norm(dense), self._num_replicas * _num_shards(gradients[0]))
 
     def _add(self, norm: torch.Tensor, num_parts: int) -> None:
-        # The factor turns the ranks' mean of squares into a sum over the parts. The product is also
-        # a new tensor, which the script cannot change.
+        """Record the norm of this rank's part of the gradients, which have `num_parts` parts."""
+        # For two parts with norms a and b, the ranks report a*sqrt(2) and b*sqrt(2). The root mean
+        # square of those is sqrt(a**2 + b**2), the whole norm. The product is also a new tensor,
+        # which the script cannot change.
         self._norms.append(norm * math.sqrt(num_parts))
 
 

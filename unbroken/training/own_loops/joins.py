@@ -54,6 +54,7 @@ class JoinWatcher:
         self._left = left
         self._deferred: list[Callable[[], None]] = []
         self._roll_call: Any = None
+        """The last all-reduce with which `Join` has counted the ranks that still have data."""
         self._num_ranks = 0
 
     def start(self) -> None:
@@ -88,6 +89,7 @@ class JoinWatcher:
         self._roll_call = None
 
     def _exit(self, *, has_met: bool) -> None:
+        """Leave the block. `has_met` means that all ranks have reached its end together."""
         deferred = self._deferred
         self._deferred = []
         self.is_inside = False

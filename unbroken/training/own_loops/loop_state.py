@@ -150,6 +150,7 @@ class LoopState:
         self._saved = generation.loader_state
         is_resumed = generation.plan.source != "fresh"
         self._is_unchecked = self._is_resumed = is_resumed
+        """`_is_unchecked` holds until the end of the first step after a resume."""
         if self._data.job is not None:
             self._data.job.end()
         change = generation.split_change
@@ -285,6 +286,7 @@ class LoopState:
         skip_next_sync(self._wrappers, self._saved.get("unsynced", []))
 
     def _follow_split(self, seeded: dict[str, Any], change: SplitChange | None) -> None:
+        """After a change of the batch split, adapt the random generators. Announce the batch."""
         exchange = self._session.exchange
         if change is not None and self.ranks_per_batch > 1:
             generation = self._session.checkpointer.generation

@@ -53,6 +53,7 @@ class OperatorCheck:
     def begin(self, step: int) -> None:
         """Start to recompute, if the step is due. Call before each of its forward passes."""
         if self._recomputation is None and self._is_due(step):
+            # If only a suspect step is checked, it recomputes just the matrix products.
             ignored = (
                 self._suspicion.nondeterministic
                 if self._share
@@ -117,6 +118,7 @@ class OperatorCheck:
         )
 
     def _act(self, step: int, finding: OperatorFinding) -> bool:
+        """Schedule a rollback to before the suspect steps, and return True. Or only warn."""
         if not finding.ranks:
             # A kernel with a rare race must not keep the run from advancing.
             if self._suspicion.has_rolled_back:
@@ -126,6 +128,7 @@ class OperatorCheck:
                 )
                 return False
             self._suspicion.has_rolled_back = True
+        # A step is checked once per period, and a rare fault may have passed the last few checks.
         period = math.ceil(1 / (self._context.config.verify or 1))
         corruption = Corruption(
             step=step,

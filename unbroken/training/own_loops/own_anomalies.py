@@ -10,8 +10,12 @@ known to be finite, the next start therefore repeats the steps, scans the state 
 and finds the first bad one. Without permission to skip it, that step fails like any other: the
 launcher repeats it, then moves its rank, and only then stops.
 
-In this module, a *poisoned* state has a NaN or an infinity, and `own_loss` returns this rank's loss
-instead of the mean over all ranks.
+Terms in this module:
+
+- A *poisoned* state has a NaN or an infinity.
+- A *dropped* update is one that a loss scaler or ZeRO has not applied, after an overflow.
+- A *refusal* is the reason why a step may not be skipped, or "" if it may.
+- `own_loss` returns this rank's loss instead of the mean over all ranks.
 """
 
 from __future__ import annotations
@@ -84,6 +88,7 @@ class OwnAnomalies:
         """
         step = self._session.counters.step + 1
         loss = values.loss
+        # In a search for the first bad step, the state before this one was scanned and is finite.
         is_careful = step <= self._bad_steps.nan_scan_until
         is_finite = loss is None or math.isfinite(loss)
         try:
@@ -146,8 +151,9 @@ class OwnAnomalies:
             self.trace_dropped(step - MAX_DROPPED + 1, is_suspect=self._is_always_own)
 
     def trace_dropped(self, first: int, *, is_suspect: bool) -> None:
-        """Go back to before step `first` and fail, if the non-finite losses since then single out
-        some ranks.
+        """Go back to before step `first` and fail, if at most half of the ranks are suspects.
+
+        `is_suspect` means that this rank's loss has been non-finite in all dropped updates.
         """
         step, exchange = self._session.counters.step + 1, self._context.exchange
         if self._rules.nan == "ignore":
@@ -222,15 +228,15 @@ class OwnAnomalies:
         rules = self._rules
         watch = self._session.counters.watch
         action, reason = judge(values.loss, watch.losses, rules)
-        is_dropped = action in ("skip", "rollback")
+        drops_data = action in ("skip", "rollback")
         if self.is_watching and (
-            spike := self.spikes.judge(step, values, own_loss, reason if is_dropped else "")
+            spike := self.spikes.judge(step, values, own_loss, reason if drops_data else "")
         ):
             self.restart_from(step, step - 1, f"{spike.reason}, so the step is repeated")
         if values.loss is None:
             return
         if rules.spike is not None:
-            if is_dropped:
+            if drops_data:
                 self._drop(step, rules.spike, reason)
             if action == "warn" and not self.spikes.has_reported(step):
                 self.spikes.report(SpikeRecord(step=step, reason=reason))
@@ -268,6 +274,7 @@ class OwnAnomalies:
         ) from FloatingPointError(reason)
 
     def _drop(self, step: int, rule: Spike, reason: str) -> NoReturn:
+        """Go back, and restart without the step or the window of steps that `rule` leaves out."""
         skips = self._bad_steps.skips
         first = last = step
         if rule.action == "rollback":
@@ -285,9 +292,15 @@ class OwnAnomalies:
     def _leave_out(
         self, step: int, reason: str, *, is_proven: bool, is_suspect: bool = True
     ) -> NoReturn:
-        """Skip the step if the state before it `is_proven` to be finite, or turns out to be.
+        """Go back and exit, because this step's loss or state is not finite. The next start:
 
-        Otherwise look for an earlier cause.
+        - repeats the step, if it may not be skipped or if a device may be to blame;
+        - looks for an earlier cause, if the state before the step may have been poisoned already;
+        - otherwise skips the step.
+
+        Args:
+            is_proven: The state before the step is known to be finite.
+            is_suspect: This rank may be the origin, as when its own loss is not finite.
         """
         exchange = self._context.exchange
         ranks = [rank for rank, suspects in enumerate(exchange.share(is_suspect, bool)) if suspects]
@@ -329,6 +342,7 @@ class OwnAnomalies:
         try_elsewhere(self._session, step, reason, is_suspect=exchange.rank in ranks or not ranks)
 
     def _look_for_cause(self, step: int, reason: str) -> NoReturn:
+        """Exit, so that the next start scans the state after each step up to this one."""
         on_rank_0(self._context.exchange, lambda: self._bad_steps.request_nan_scan(step))
         raise StepLost(f"step {step}: {reason}. A restart looks for the step that causes it")
 

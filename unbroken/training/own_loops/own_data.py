@@ -193,6 +193,8 @@ class OwnLoopData:
         """
         kept, keeps_batch = self.kept_batch, config.batch_scaling == "keep"
         sizes = kept.world_sizes(world_size) if kept is not None and keeps_batch else ()
+        # Only the present size will do if another would lose the data position or change the global
+        # batch. Empty `sizes` mean that any size fits.
         keeps_position = not self.inexact or Permission.DATA in config.permissions
         if not keeps_position or (keeps_batch and kept is None):
             tell(Fits((world_size,), is_required=True))

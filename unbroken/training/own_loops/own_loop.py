@@ -15,6 +15,10 @@
 The loop reduces its own gradients and uses the global RNGs, so a failed step cannot be undone in
 place. The process exits and resumes from the newest snapshot. The result is bit-identical only at
 the same world size.
+
+With short steps, the ranks meet only now and then (`step_queue.py`). A `guarded` method does
+nothing once a bug of ours has turned unbroken off (`safeguard.py`). Inside PyTorch's `Join`, the
+ranks may make different numbers of steps (`joins.py`).
 """
 
 from __future__ import annotations
@@ -157,6 +161,7 @@ class OwnLoop:
         # The step in progress.
         self._units: list[MicroBatch] = []
         self._early_metrics: dict[str, Any] = {}
+        """Metrics that were logged before their step has ended."""
         self._has_data = False
         self._has_computed = False
         self._dropped_updates: DroppedUpdates | None = None
@@ -221,6 +226,7 @@ class OwnLoop:
         session.heartbeat.mark(Phase.OUTSIDE)
 
     def _watch_first_results(self) -> None:
+        """Keep each step's first results for a rescue, and load those of an interrupted step."""
         session = self.session
         self._interrupted = session.generation.plan.interrupted
         own = next((one for one in self._interrupted if one.rank == session.exchange.rank), None)
@@ -433,6 +439,7 @@ class OwnLoop:
         self._early_metrics.clear()
         self._has_computed = False
         is_quiet = self.is_quiet
+        # A step that DDP has not finished reducing must send nothing: see `step_queue.py`.
         sends = not is_quiet or self.reports.sends_each_step
         if sends and not self.joins.is_inside and self.reports.hold_back_if_unreduced(step):
             self._move_to(StepPhase.RECORDED)
@@ -456,7 +463,10 @@ class OwnLoop:
             self._record(step)
 
     def _catch_up(self, *, judges: bool = True) -> None:
-        """Journal the quiet steps now, as before a save. All ranks must call it at one step."""
+        """Journal the quiet steps now, as before a save. All ranks must call it at one step.
+
+        With `judges`, they are also checked for NaN and spikes.
+        """
         if self.reports.quiet:
             with self.session.heartbeat.within(Phase.COLLECTIVE):
                 self.reports.catch_up(judges=judges)
@@ -507,13 +517,14 @@ class OwnLoop:
         """Take a snapshot if one is due. Call after the step's logging and evaluation.
 
         With `last`, wait until it is durable. If any rank has a stop request, commit and raise
-        SystemExit(0).
+        SystemExit.
         """
         if self._phase is not StepPhase.RECORDED:
             # The end has come unannounced, so `close` takes the last snapshot.
             if last and self._phase is StepPhase.AT_BOUNDARY and not self.state.is_thorough:
                 self.state.before_boundary(last=True)
             return
+        # A quiet step's boundary has work only at the end, or if a save is requested.
         is_idle = not last and (
             self.session.checkpointer.requested is None or self.reports.is_held_back
         )
@@ -745,6 +756,7 @@ class OwnLoop:
         self._scaling.close()
 
     def _finish(self) -> bool:
+        """Implement `Driver.finish`: return True if the live state may be saved."""
         self.session.heartbeat.mark(Phase.OUTSIDE)
         if self._phase in (StepPhase.IN_STEP, StepPhase.RECORDED):
             step = self.completed if self._is_recorded else self.completed + 1

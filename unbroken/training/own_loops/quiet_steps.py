@@ -1,7 +1,8 @@
 """Combine what the ranks have kept of their quiet steps, with one collective for all of them.
 
-`StepQueue` does this at the next meeting. A step must get the same loss bits here as from
-`step_report`, because a restart may compute it again as a meeting, and compares the two.
+A quiet step is a short one after which the ranks exchange nothing. `StepQueue` combines such steps
+at the next meeting. A step must get the same loss bits here as from `step_report`, because a
+restart may compute it again as a meeting, and compares the two.
 """
 
 from __future__ import annotations

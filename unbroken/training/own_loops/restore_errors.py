@@ -119,6 +119,11 @@ class RestoreErrors:
                 bad_steps.record_script_error(step, error)
 
     def _may_be_from_restore(self, error: Exception, session: Session, completed: int) -> bool:
+        """Return True if the error comes so soon after a resume that the restore is suspect.
+
+        That is during the steps that an earlier start has passed, in the first step after the
+        restore, and while the restore `is_untried`.
+        """
         plan = session.generation.plan
         # Our own search for the origin of a NaN raises FloatingPointError.
         if not plan.is_trained or isinstance(error, FloatingPointError):
@@ -131,6 +136,7 @@ class RestoreErrors:
             return True  # an earlier start has got past this point
         if completed > plan.step and suspects.is_raised_by_script(error):
             return False  # the restored state has trained, and may be why the script stops
+        # After the first step, an error inside a step may as well come from a bad batch.
         is_computing = bool(session.context.bad_steps.computing)
         may_be_batch = completed > plan.step and is_computing and not isinstance(error, NameError)
         return kind_of_exception(error) == "script" and not may_be_batch

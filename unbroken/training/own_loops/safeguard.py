@@ -76,6 +76,7 @@ class Safeguard(OptionalPart):
         self._leave(reason, remedy)
 
     def _leave(self, reason: str, remedy: str = REMEDY) -> None:
+        """Tell the peers, and release all of unbroken. Raises GaveUp if the job must not go on."""
         session, context = self._session, self._session.context
         is_first = post_notice(session.exchange)
         reason, remedy = posted_cause(session.exchange) or (reason, remedy)

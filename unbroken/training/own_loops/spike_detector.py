@@ -97,6 +97,7 @@ class Curve(Struct):
             return self
         if len(self.values) < WARMUP:
             return None
+        # Each new value's level is the median of the `LEVEL_STEPS` values before it.
         history = self.values[-LEVEL_STEPS:] + values
         windows = map(sorted, [history[at : at + LEVEL_STEPS] for at in range(len(values))])
         levels = [(one[LEVEL_STEPS // 2] + one[~(LEVEL_STEPS // 2)]) / 2 for one in windows]

@@ -124,11 +124,18 @@ def judge_repeat(
     """Compare a repeat with the first result.
 
     Nondeterministic kernels change the last bits, but do not remove a spike.
+
+    Args:
+        first: The first result.
+        values, losses: The repeated step's values, and the loss of each rank.
+        before: The values of the step before it, if this process has computed that too.
+        has_spike: The repeat has a spike as well.
     """
     if not values.has_batches_of(first.values) or len(losses) != len(first.losses):
         return Verdict("inconclusive")
     if values.is_close_to(first.values):
         return Verdict("data")
+    # Another spike proves nothing. Nor does a replay that has differed before the step.
     if has_spike or not (before is None or before.is_close_to(first.before)):
         return Verdict("inconclusive")
     is_exact = before is None or (first.before is not None and before.equals(first.before))
@@ -138,6 +145,7 @@ def judge_repeat(
         for rank, loss in enumerate(losses)
         if not are_close(loss, first.losses[rank], tolerance)
     )
+    # At least half of the ranks have reproduced their loss, so any others are to blame.
     if values.loss is not None and len(changed) <= len(losses) / 2:
         return Verdict("hardware", changed)
     # Nothing was reproduced, so a random generator may be missing from the state.
@@ -169,6 +177,7 @@ class SpikeWatch:
         set_up_s = 0.0 if was_standby() else process_age_s(os.getpid())
         self._restart_s = min(max(set_up_s, MIN_REPEAT_S), MAX_REPEAT_S)
         self._quiet_until = 0
+        """Up to this step, a rise that is not severe counts as part of the last spike."""
         self._num_logged = 0
         self._first: tuple[int, float] | None = None
         """The first step of this process, and when it ended."""
@@ -253,6 +262,11 @@ class SpikeWatch:
         *,
         is_severe: bool,
     ) -> SpikeRecord | None:
+        """Handle a new spike. Returns it if all ranks agree to repeat its step.
+
+        A spike that an earlier repeat has not blamed on the hardware is ignored, and so is its
+        decay in the following steps.
+        """
         explained = [
             one.step for one in self._stored.spikes if one.outcome in ("data", "inconclusive")
         ]
@@ -294,6 +308,7 @@ class SpikeWatch:
         return None
 
     def _settle(self, values: StepValues, losses: list[float], *, has_spike: bool) -> None:
+        """Judge the step that has just been repeated, and report the outcome."""
         suspect = self._stored.suspect
         assert suspect is not None
         self._stored.suspect = None
@@ -334,7 +349,8 @@ class SpikeWatch:
     def _can_afford(self, step: int, *, is_severe: bool) -> bool:
         """Return True if a recent state exists to go back to, and the budget allows it.
 
-        For rank 0.
+        The budget is the share `repeat_budget` of the training time. A repeat costs a restart and
+        the steps since the last checkpoint. Call on rank 0.
         """
         assert self._first is not None
         first_step, first_s = self._first

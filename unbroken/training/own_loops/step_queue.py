@@ -60,7 +60,7 @@ class StepQueue:
             ranks.
         sends_each_step: A quiet step sends its report too, and waits for nothing. A script with
             `Controls` needs that, because one rank alone may ask for `loss` or leave the loop.
-        is_held_back: The last quiet step has an unfinished reduction, so peers may be blocked.
+        is_held_back: DDP has not finished reducing the last step, so peers may be blocked.
     """
 
     def __init__(self, session: Session, state: LoopState, checks: StepChecks) -> None:
@@ -117,6 +117,7 @@ class StepQueue:
         kept = QuietStep.of(step, self._device, self._now())
         if self.sends_each_step:
             send = partial(self._send, step, self.flags, is_read_later=True)
+            # `send` returns the function that reads the total.
             kept.read = lambda: send()()  # noqa: PLW0108  (it must not send now)
         self.quiet.append(kept)
         self.num_quiet = 0
@@ -219,6 +220,7 @@ class StepQueue:
     def _send(
         self, step: RankStep, flags: Flags, *, is_read_later: bool
     ) -> Callable[[], StepTotal]:
+        """Start the collective for a step's report. Returns the function that reads the total."""
         exchange = self._session.exchange
         report, losses = step.report(exchange.device, flags)
         failpoint("step.reduce")
@@ -240,6 +242,7 @@ class StepQueue:
 
         A loss is the mean over all ranks that can have one.
         """
+        # In a pipeline or a `Join` block, only some ranks have a loss.
         needed = 1 if is_uneven or self._is_divided else self._world_size
         losses = [
             total.loss_sum / total.num_losses if total.num_losses >= needed else None

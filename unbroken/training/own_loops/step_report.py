@@ -3,7 +3,8 @@
 A small job gathers the reports, so that its journal lists every micro-batch. A large job adds them
 up in one all-reduce of a fixed size. All summands are integers, so the result does not depend on
 the order in which the backend adds them. For that, a loss is scaled to one very long integer, which
-is sent as *limbs*: its digits in base 2**32.
+is sent as *limbs*: its digits in base 2**32. The backend adds each limb by itself, and `_join` does
+the carrying afterwards. A message is a *row* of int64 *words*.
 
 The losses and the gradient norm are written into the message on the device. Sending it therefore
 waits for nothing. The sender gets a function that waits for the device once, and reads the result.
@@ -155,6 +156,7 @@ class ReportGatherer:
             needed = int(table[:, 0].max())
             if needed <= width:
                 return _gathered_total(list(map(_decode_row, table)))
+            # Every rank sees each row's length, so all gather again with the same wider rows.
             self._num_words = 2 * needed
             return self(exchange, report, losses, norm)()
 
@@ -334,7 +336,7 @@ def _sealed(row: torch.Tensor) -> torch.Tensor:
 def _read(
     exchange: Exchange, result: torch.Tensor, num_words: int, num_summands: int
 ) -> NDArray[np.int64]:
-    """Wait for a collective and return its rows.
+    """Wait for a collective and return its rows, each the sum of `num_summands` sealed ones.
 
     They are checked, because a peer whose collective is aborted may forward garbage.
     """
@@ -363,6 +365,7 @@ def _summands(losses: torch.Tensor) -> torch.Tensor:
     # A float32 is its significand times 2**(exponent - 150).
     shift = exponent.clamp(min=1) + (_LOSS_BITS - 150)
     shifted = significand << (shift % _LIMB_BITS)
+    # A shifted significand spans at most two limbs: that at distance 0, and the next one.
     distance = torch.arange(_LOSS_LIMBS, device=losses.device) - (shift // _LIMB_BITS)[:, None]
     low, high = shifted & ((1 << _LIMB_BITS) - 1), shifted >> _LIMB_BITS
     limbs = (distance == 0) * low[:, None] + (distance == 1) * high[:, None]

@@ -3,8 +3,11 @@
 At each start, `JobCheck` makes a *sketch* of the data: a few hashes for each column, such as the
 texts or the labels. A *selection* is the list of indices of a `Subset`, a shuffle or a split.
 
-Other rows at the sampled positions alone prove nothing, because a script may shuffle or split its
-data without a seed. So the earlier samples are also looked for among all rows.
+A *sample* is the hash of one of `NUM_SAMPLES` evenly spaced rows. A *key* is a column whose values
+identify rows, such as the texts but not the labels.
+
+Different samples alone prove nothing, because a script may shuffle or split its data without a
+seed. So the earlier samples of each key are also looked for among all rows.
 """
 
 from __future__ import annotations
@@ -158,13 +161,20 @@ class DataSketcher:
         )
 
     def judge(self, created: Sketch) -> Verdict:
-        """Compare with the sketch of the run's first start."""
+        """Compare with the sketch of the run's first start. Columns of another length are ignored.
+
+        1. If the columns hold the same rows, only their selection, order or tokens can differ.
+        2. If each key has at least half of its samples in place, rows were changed in place.
+        3. Otherwise the rows have moved or gone. If a quarter of a key's samples is found anywhere,
+           they are the same data in another order or split.
+        """
         now = self.sketch.columns
         before = {
             name: one
             for name, one in created.columns.items()
             if name in now and one.length == now[name].length
         }
+        # For each column, the share of its samples that are still in place.
         kept = {name: _share_equal(one.samples, now[name].samples) for name, one in before.items()}
         whole = created.whole or self._whole
         edited = {
@@ -279,7 +289,8 @@ class DataSketcher:
         for value in column.rows():
             hashes.append(row_hash(value, is_whole=is_whole)[0] & _MASK)
             now_s = self._clock.monotonic()
-            # A single row may be large, and a few are too few for an estimate.
+            # Check the deadline after each row, which may be large. Every 256 rows, also give up if
+            # the estimated rest would miss it.
             rest_s = (now_s - began_s) * (column.length / len(hashes) - 1)
             if now_s + (0 if len(hashes) % 256 else rest_s) > self._deadline_s:
                 return []
@@ -330,6 +341,7 @@ def _verdict_of_search(samples: list[int], rows: list[int]) -> Verdict:
     found = [sample for sample in samples if sample in present]
     if len(found) < 0.25 * len(samples):
         return "replaced"
+    # `in` consumes the iterator, so each sample is looked for only after the one before.
     later = iter(rows)
     is_in_order = all(sample in later for sample in found)
     return "amended" if is_in_order or found == samples else "resplit"
@@ -353,6 +365,7 @@ def _share_found(samples: list[int], hashes: set[int]) -> float:
 
 
 def _source_of(dataset: Any) -> str:
+    """Describe the larger `datasets` source that a table is taken from, or return ""."""
     if not is_table(dataset) or not dataset.info.splits:
         return ""
     splits = sorted(

@@ -216,7 +216,10 @@ class JobCheck:
         of_data: data.Verdict,
         change: SplitChange,
     ) -> list[Difference]:
-        """Describe the verdicts on this start and the identity that the run was `created` with."""
+        """Turn the verdicts into differences, whose `Kind` decides whether the launch goes on.
+
+        `created` is the identity that the run has stored.
+        """
         now, found = self._now, []
         if of_weights == "other":
             found.append(Difference(Kind.JOB, "the initial weights differ"))

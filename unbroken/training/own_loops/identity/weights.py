@@ -76,6 +76,13 @@ def judge_weights(
 ) -> Verdict:
     """Compare the script's weights `now` with those of the run's first start.
 
+    The first of these that applies gives the verdict:
+
+    1. "same": at most half of the tensors have changed, or those equal the checkpoint's.
+    2. "drawn again": the new values are unrelated to the old, with the same spread and source.
+    3. "other": most have another spread, which the run's own training has not given them.
+    4. "same" if they have moved towards the checkpoint's values, and otherwise "other".
+
     Args:
         created: The script's weights at the first start.
         now: Its weights at this start.
@@ -98,6 +105,7 @@ def judge_weights(
     scales = {name: max(before[name].std(), after[name].std(), 1e-12) for name in changed}
 
     def pooled(vectors: Mapping[str, Vector]) -> Vector:
+        """Join the changed tensors' samples, centred and scaled so that each counts alike."""
         return np.concatenate(
             [(vectors[name] - vectors[name].mean()) / scales[name] for name in changed]
         )
