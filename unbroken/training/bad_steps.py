@@ -119,7 +119,10 @@ class BadSteps:
         )[0]
 
     def expect_failure(self, last_step: int) -> None:
-        """Note that an earlier start has failed after this step, so that `end_step` waits."""
+        """Note that an earlier start has failed after this step.
+
+        On CUDA, `end_step` then waits for the device in the next `WAITED_STEPS` steps.
+        """
         self._waits_until = (
             last_step + WAITED_STEPS if self._limit and torch.cuda.is_available() else 0
         )
@@ -265,6 +268,7 @@ class BadSteps:
             for step, name, path in self._record_files()
             if name.startswith("error-") and step > after
         ]
+        # A step that could be skipped stays until the launcher has ruled out the hardware.
         maybe_hardware = {
             step
             for step in {error.step for error in errors}

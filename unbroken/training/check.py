@@ -10,6 +10,8 @@ has left, as after a failure in its last step. It must then leave the same files
 
 A script that saves through `Store` or DCP chooses its own steps, so the check resumes from one of
 those and compares the next.
+
+An argument `folder` names one of those folders, or is "" if the script has opened a run instead.
 """
 
 from __future__ import annotations
@@ -227,6 +229,10 @@ class _Trials:
         _train(self._command, whole, is_enough)
 
     def _judge(self, middle: int, expected: Contents) -> CheckResult:
+        """Resume from step `middle`, twice if necessary, and compare with the uninterrupted run.
+
+        `expected` has the contents of the program's own files after that run.
+        """
         whole = self._whole
         self._say(f"resuming from step {middle} in new processes")
         first = self._resume(middle)
@@ -266,6 +272,7 @@ class _Trials:
         return replace(result, verdict="lost-state", carried=unsaved or carried, files=files)
 
     def _resume(self, step: int) -> Trial:
+        """Run the script from a copy of the folder as it was after `step`."""
         whole, folder = self._whole, self._folder
         last_step = self._last if folder else whole.last_step
         if whole.is_open_ended:
@@ -290,6 +297,7 @@ class _Trials:
         return trial
 
     def _compare(self, one: Trial, other: Trial) -> tuple[int | None, list[str]]:
+        """Return the first step at which two trials differ, or None, and what differs in it."""
         compared = range(one.kill_step + 1, one.last_step + 1)
         paths = _path(one, self._folder), _path(other, self._folder)
         step, variables = _first_difference(*paths, compared)

@@ -1,8 +1,8 @@
 """Compare a program's own files between the trials of `unbroken check`.
 
 A trial is one execution of the program: the uninterrupted one, or a resume. Its logs and
-checkpoints also hold times, which always differ. So a file is split into items, such as lines, and
-counts as different only if two resumes agree on an item that the uninterrupted trial lacks.
+checkpoints also hold times, which always differ. So a file is split into items, such as lines. It
+differs if an item of the uninterrupted trial is in no resume, and all resumes agree on a new one.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ Contents = Mapping[str, set[str]]
 """By path, the lines of a text, the checksums of an archive's tensors, or one hash."""
 
 _MEASURED = r"time|elapsed|duration|sec|speed|throughput|mem|mfu|flop|(?<![a-z])(?:eta|dt|[fst]ps)"
+"""The labels of numbers that differ in each run, such as times and speeds. `_items` drops those."""
 _NUMBER = r"\d[\d.,]*(?:e[-+]?\d+)?"
 _MEASUREMENTS = re.compile(
     rf"\d+(?:[-:/T_]\d+)*:{_NUMBER}|(?:{_MEASURED})[^\d,|]{{0,20}}{_NUMBER}(?::\d+)*"

@@ -45,6 +45,13 @@ def beyond_noise(
 def _lost_parts(
     *, deviation: dict[str, float], noise: dict[str, float], movement: dict[str, float]
 ) -> list[str]:
+    """Return the parts of the state whose deviation is more than noise.
+
+    Args:
+        deviation: By part, the distance between a resume and the uninterrupted run.
+        noise: That between the two resumes.
+        movement: How far the uninterrupted run has moved since the checkpoint.
+    """
     lost = [part for part in _UNROUNDED if deviation[part] and not noise[part]]
     for part in _TRAINED:
         if not is_rounding(deviation[part], scale=movement[part], noise=noise[part]):

@@ -521,7 +521,8 @@ class RunConfig:
     def _unverified_steps(self) -> int:
         """Return how many steps a rollback may go back after `verify` has found a corruption.
 
-        `reduce == "ring"` stands for a script's or framework's loop, which is configured with it.
+        An external loop always has `reduce == "ring"`. It checks one step per period, and may go
+        back over several checks and the steps in which it has collected evidence.
         """
         if not self.verify:
             return 0

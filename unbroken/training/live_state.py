@@ -43,6 +43,7 @@ class LiveState:
         self.done = Once()
         self.differences = Differences(state)
         self._sheet: dict[str, Any] = {}
+        """The facts by pointer, in the form that `fact_items` takes."""
         self._first_kernels: dict[str, Any] = {}
         self._flattened: tuple[object, list[Item]] | None = None
 
@@ -141,6 +142,7 @@ def fact_items(facts: Mapping[str, Any]) -> list[Item]:
 
     The role is "compared" if a resume compares the value with its own, and otherwise "recorded".
     The scope is "logical" for a value of the whole job, and "rank" for one rank's own.
+    The layer is the stored field of that name: "hardware", "framework" or "scheduling".
     """
     items: list[Item] = []
     for pointer, (value, role, scope, layer) in facts.items():

@@ -54,6 +54,9 @@ _UNROUNDED_PARTS = 2
 class PartedDigest(str):
     """A unit's digest that is made of four shorter ones, so that a comparison can name the part
     that differs.
+
+    `--loops` uses it. The first part is of the batch, the second of the random generators, and the
+    others of the state. An argument `parts` has their names, or is None for a plain batch digest.
     """
 
     NAMES = "digest_parts"
@@ -120,6 +123,7 @@ class RecomputedSteps:
         self._clock = clock
         self.generation = plan.stored_generation
         self._before: dict[int, tuple[int, StepRecord]] = {}
+        """By step, the generation and the record of its first attempt."""
         self.tried: dict[int, StepRecord] = {}
         self._is_complete = False
         self._reads_left = MAX_READS
@@ -138,6 +142,11 @@ class RecomputedSteps:
         return step in self._before
 
     def _read(self) -> None:
+        """Collect each step's first attempt from the journals since the restored snapshot.
+
+        A later start that has halted is no first attempt. Nor are the steps before a rollback,
+        because their repeats are meant to differ.
+        """
         plan = self._plan
         previous = plan.generation - 1
         oldest = max(min(plan.stored_generation, previous), previous - MAX_GENERATIONS + 1)
@@ -204,6 +213,7 @@ class RecomputedSteps:
                 self.rounded_step = self.rounded_step or step
                 is_close = has_loss and not loss_agrees and number <= CLOSE_STEPS
                 return Comparison(equal=(*known[:1], *same_loss), close=("loss",) * is_close)
+        # The step differs. The rest decides whether that is evidence against the restore.
         self._before = {}
         self._is_complete = True
         if before.status != applied.status:  # an anomaly rule has skipped one of them

@@ -68,6 +68,8 @@ class Rewind:
         found = fingerprints(
             [item for item in items if item.piece in large or _is_of_models(item.piece)]
         )
+        # A large tensor that equals the stored one is `_in_source`, and needs no copy. With
+        # `_of_models`, `apply` can tell whether any model or optimizer has changed.
         self._of_models = _only_of_models(found)
         self._in_source = {
             piece: found[piece] for piece in large if found[piece] in hashes[piece.pointer]

@@ -55,6 +55,8 @@ def describe_scheduler(
         or (num_steps is not None and num_steps <= steps_per_epoch)
     ):
         return
+    # A schedule that is meant in epochs has small periods, such as `T_max=10`, or a decay that
+    # would halve the rate within one epoch of steps.
     periods = [
         *(getattr(scheduler, key) for key in _PERIODS if hasattr(scheduler, key)),
         *getattr(scheduler, "milestones", ()),

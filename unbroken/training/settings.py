@@ -24,9 +24,12 @@ class RunSettings:
     Attributes:
         is_followed: A script's or framework's loop, and not `Run`, divides the work and reduces the
             gradients.
-        num_units, clip_version, stored_interleave, lr_factor: The units per step, the kind of
-            gradient norm, how many ranks deal units round-robin, and the learning-rate factor of
-            `batch_scaling`. They follow from the options that the run was created with.
+        num_units: The micro-batches per step, over all ranks.
+        clip_version: How the gradient norm is computed: `TORCH_NORM` or `INTEGER_NORM`.
+        stored_interleave: The number of ranks to which the run deals its units round-robin.
+        lr_factor: What `batch_scaling` multiplies the learning rate by.
+
+    The last four follow from the options that the run was created with.
     """
 
     directory: str

@@ -1,7 +1,8 @@
 """Rank 0's side of `--steer`, which adapts the snapshot interval and the `verify` share to risks.
 
-A thread consults `health.job.advisor` in a child process, and the training loop picks up finished
-decisions.
+A thread describes the job's `Situation`, such as its recent failures and the cost of a snapshot. It
+passes that to the *advisor*, `health.job.advisor`, in a child process. The training loop picks up
+the finished `Decision`, which may also ask for a snapshot or a rollback.
 """
 
 from __future__ import annotations
@@ -62,8 +63,8 @@ class Steering:
     The loop only appends to `timings` and calls `take`, neither of which can block.
 
     Attributes:
-        verify_ppm, distrusted: The `verify` share in parts per million, and the step to roll back
-            before, or 0. Rank 0 sends both to the other ranks in its `Flags`.
+        verify_ppm: The `verify` share in parts per million. Rank 0 sends it in its `Flags`.
+        distrusted: The first step that a rollback must discard, or 0. It is sent likewise.
         longest: The run's own checkpoint interval, which is the limit for the advisor's.
     """
 

@@ -1,5 +1,7 @@
-"""The measurements that a training process takes for the time ledger, `lose_at_most="auto"` and
-steering.
+"""The measurements that a training process takes of its own time.
+
+`unbroken report` accounts for a job's time from `start_facts`, `latest_moments` and
+`EvaluationTimer`. The checkpoint interval is chosen from `Timings`.
 """
 
 from __future__ import annotations
