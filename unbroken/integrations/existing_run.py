@@ -3,6 +3,9 @@
 An adapter can open the run only when the model and the optimizer exist. But a trainer has by then
 read its own checkpoint and created its loader. For example, `train(resume_from_checkpoint=True)`
 must not load `checkpoint-500` if the run has reached step 730.
+
+A *branch* is another history in the same folder. `Heads` records the branches that launches have
+gone back to, and the checkpoint that was named last.
 """
 
 from __future__ import annotations
@@ -73,12 +76,14 @@ class ExistingRun:
         return self._config.start_from
 
     def go_back_to(self, find_named: Callable[[], NamedCheckpoint | None]) -> None:
-        """Continue on a new branch if this launch newly names one of the framework's older
-        checkpoints, or has another command than a run without a step.
+        """Continue on a new, empty branch if this launch asks to go back or to begin anew.
 
-        The branch is empty, so the framework then loads that checkpoint, as it does for any new
-        run. Call this first, also if nothing is named. It needs no collective, because the other
-        ranks learn the branch from rank 0.
+        It does if it names an older checkpoint of the framework's, which the last launch has not
+        named. The framework then loads that checkpoint, as for any new run. It also does if the run
+        has made no step, and has another command.
+
+        Call this first, also if nothing is named. It needs no collective, because the other ranks
+        learn the branch from rank 0.
         """
         is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
         if not is_first_rank or not may_go_back(self._directory, self._config):

@@ -356,6 +356,7 @@ class FollowedRun(Controls):
             if position.done != length and not self._is_accumulating:
                 if length is None and not self._has_next(self._loader, batches):
                     break
+                # The epoch has fewer batches left than the last step has taken.
                 has_too_few_left = (
                     length is not None and length - position.done < position.done - stepped_at
                 )

@@ -5,8 +5,8 @@ the program gets that object back, and not a dict.
     return {"average": self.average}          any other object: its attributes are stored
 
 A restart fills the object that its set-up has in the same place, because others may refer to it. If
-there is none, it creates one from the attributes. `state.discovery` defines most of the nodes. This
-module adds two, which are stored:
+there is none, it creates one from the attributes. An object is stored as a *node*: a list whose
+first item is its kind. `state/discovery/encoder.py` defines most kinds, and this module adds two:
 
     ["stateful", class, attributes or None, state]    has `state_dict`, and is given it again
     ["subclass", class, content, attributes]          extends a built-in container, number or text
@@ -71,6 +71,7 @@ class ObjectCodec:
         self._device = torch.device("cpu") if device is None else device
         self._initial_modules = weakref.WeakValueDictionary(self._modules())
         self._keeps_attributes: dict[type, bool] = {}
+        """For each class with a `state_dict`, whether its attributes are stored too."""
         self._missing: dict[str, str] = {}
         self.stored_modules: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 

@@ -49,6 +49,7 @@ def _open_unless_faulty(directory: str, open_run: Callable[[], None]) -> bool:
     is_first = False
 
     def counts(error: Exception) -> bool:
+        """Return True if the job trains on without a run after this error."""
         nonlocal is_first
         if configure(None, None, Options()).if_unprotected == "stop":
             return False

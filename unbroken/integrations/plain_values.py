@@ -100,6 +100,13 @@ def _storable(
     objects: ObjectCodec | None,
     encoded: dict[int, Any],
 ) -> Any:
+    """Return `value` itself if it can be stored as it is, and otherwise its replacement.
+
+    Args:
+        path: The keys that lead to it, for warnings.
+        outer: The ids of the containers around it, to notice a cycle.
+        encoded: The replacements so far, by the id of their object.
+    """
     kind = type(value)
     if kind is torch.Tensor and tensors.refusal(value) is None and not _is_trainable(value):
         return value

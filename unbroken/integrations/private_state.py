@@ -85,6 +85,11 @@ class PrivateState:
                 restore_value(f"the callback {label}", assign)
 
     def _encode(self, label: str, changed: Mapping[str, Any]) -> dict[str, Any]:
+        """Encode a callback's changed attributes.
+
+        A container that cannot or need not be saved is not watched any more. Nor is the whole
+        callback, once it holds a handle such as a progress bar.
+        """
         initial = self._watched[label]
         values, packed = {}, {}
         for name, value in changed.items():

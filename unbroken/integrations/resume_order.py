@@ -3,6 +3,14 @@
 Suppose that a snapshot is from batch 70 of a shuffled epoch. The loader must draw the same order
 again, so the generators first go back to the start of the epoch (`position_loader`). This is the
 *replay*. After the first fetch, they return to their state at batch 70 (`after_fetch`).
+
+A resume calls these methods in this order:
+
+    keep_generators     notes the restored generators
+    remember, undo      undo the effects of start-up hooks that run a second time
+    restore_loader      restores the samplers and the data set
+    position_loader     begins the replay
+    after_fetch         ends it
 """
 
 from __future__ import annotations
@@ -164,6 +172,7 @@ class ResumeOrder:
             self.loader.keep_order()
             return min(done, int(change.now["batches"]))
         converted = self.loader.resplit(saved["place"], epoch, done, change)
+        # The new position is neither the end of the epoch nor that of a whole step.
         is_inside_step = (
             converted not in (None, change.now["batches"])
             and converted % change.now["accumulation"]

@@ -30,7 +30,9 @@ _warned: set[tuple[str, str]] = set()
 
 
 def require(package: str, below: Version, extra: str) -> str:
-    """Return the installed version of `package`. Warns if it is `below` or newer, and so untested.
+    """Return the installed version of `package`. Warns if it is untested.
+
+    `below` is the first version that is not tested, and `extra` our extra that installs it.
 
     Raises:
         MissingExtra: It is not installed.

@@ -6,6 +6,12 @@ resharding to any mesh.
 
 Each rank writes its share, and the coordinator commits them atomically. Values that DCP would
 pickle are stored with their types, or refused by name.
+
+A save makes these calls of `StorageWriter`:
+
+    prepare_global_plan   the coordinator plans the checkpoint, and sends each rank a `Ticket`
+    write_data            each rank writes its share, and returns a `Receipt`
+    finish                the coordinator commits the receipts
 """
 
 from __future__ import annotations

@@ -36,6 +36,7 @@ def match_by_name(
     if not isinstance(planner, DefaultLoadPlanner):
         return plan, []
     live, notes = planner.state_dict, []
+    # Keys are flat, such as "optim.param_groups.0.params". Each prefix is one optimizer's.
     for prefix in [
         key.removesuffix(_FIRST_GROUP)
         for key in live

@@ -4,6 +4,10 @@ It attaches, plans and opens generations through `Nodes`, as `Session.recover` d
 
 A load only plans and reads. The generation is opened by the next save, so that loading an old step
 changes nothing in the folder.
+
+To *stage* a step is to copy it into a slot, from which the agent writes it. A script may also save
+to the same folder with `StorageWriter`, the *plain* writer. Only one of the two holds the folder's
+lease at a time, so each has the other release it first.
 """
 
 from __future__ import annotations
@@ -335,6 +339,7 @@ class DcpSession:
                 0
             ]
         plan = self._plan()
+        # The folder has later steps. Only a process that has loaded an earlier one may go back.
         if plan.source != "fresh" and plan.step >= step and plan.step != base:
             if base is None:
                 raise out_of_order(step, plan.step)

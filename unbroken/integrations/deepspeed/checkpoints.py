@@ -265,7 +265,13 @@ def _seam(engine: Any, files: _Files) -> Iterator[str]:
 
 
 class _Share:
-    """Selects the files that a rank needs, and reshards them if the world size changed."""
+    """Selects the files that a rank needs, and reshards them if the world size changed.
+
+    Attributes:
+        names: The keys to read from the checkpoint.
+        looked_for: The files that must exist for DeepSpeed to load any.
+        tag, client: The keys of the checkpoint's tag, and of this rank's client state.
+    """
 
     def __init__(self, engine: Any, names: Collection[str]) -> None:
         self._model = os.path.basename(engine._get_ckpt_name("", ""))

@@ -70,6 +70,7 @@ class Recut:
         self._groups: list[list[Stretch]]
         self._lengths: list[list[int]]  # of the flat tensors of each group
         if hasattr(optimizer, "fp16_groups"):  # stage 3
+            # `-(-a // b)` divides and rounds up.
             evenly = {
                 param: Stretch(
                     param.ds_numel, -(-param.ds_numel // before), -(-param.ds_numel // after)
@@ -100,6 +101,7 @@ class Recut:
                 else optimizer.bit16_groups
             )
             sizes = [sum(param.numel() for param in group) for group in groups]
+            # DeepSpeed pads each partition to a multiple of this many elements.
             grain = optimizer.nccl_start_alignment_factor
             self._groups = [
                 [Stretch(size, *(-(-size // (grain * num)) * grain for num in (before, after)))]
@@ -135,6 +137,11 @@ class Recut:
         return model, {**optimizer, "optimizer_state_dict": self._state(states)}
 
     def _state(self, states: Mapping[int, Any]) -> dict[str, Any]:
+        """Return this rank's master weights and moments, given its holders' optimizer states.
+
+        The inner optimizer's parameters are the flat tensors. They are numbered across all groups,
+        so `before` and `after` are a group's old and new numbers.
+        """
         first = next(iter(states.values()))
         moments = first[self._moments]
         if not isinstance(moments, dict) or len(moments["param_groups"]) != len(self._groups):

@@ -68,6 +68,7 @@ class _EmptyWeights:
         # A script's own constructor might write through `.data`, which leaves the version at 0.
         known = [kind for kind in (nn.Linear, nn.Embedding, conv1d) if _is_unpatched(kind)]
 
+        # `_version` counts a tensor's writes, and only a partitioned weight has a `ds_id`.
         def note(layer: Any) -> None:
             if (
                 type(layer) in known

@@ -172,6 +172,7 @@ class TrainerBatch:
         )
 
     def _get_train_dataloader(self, *args: Any, **named: Any) -> Any:
+        """Create the training loader. On other ranks than planned, deal its batches if possible."""
         self._patches.close()
         self.dealt = None
         given = self._given()
@@ -223,6 +224,7 @@ class TrainerBatch:
         return ranks == 1 and bool(getattr(batches, "batch_size", None))
 
     def _accumulate(self, kept: KeptBatch) -> None:
+        """Give the Trainer, FSDP and DeepSpeed the accumulation that keeps the global batch."""
         trainer = self._trainer
         accelerator = trainer.accelerator
         self._patches.enter_context(
@@ -275,6 +277,7 @@ class _Drawn:
 
 
 def _dealt(shard: Any, kept: KeptBatch) -> DealtBatchSampler:
+    """Return a sampler that deals the batches which Accelerate would give the planned ranks."""
     from accelerate.data_loader import BatchSamplerShard
 
     if type(shard) is not BatchSamplerShard:

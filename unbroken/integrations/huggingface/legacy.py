@@ -5,6 +5,9 @@ A Trainer fetches the batches of one update as a group. When an epoch ends insid
 these versions carry its gradients into the next epoch, and the updates of 4.46 and of older
 DeepSpeed set-ups then fall inside the groups. No snapshot holds gradients. So a step ends where the
 weights change, and a snapshot inside a group holds the group's remaining batches.
+
+For example, with an accumulation of 4, an epoch of 6 batches has groups of 4 and 2. An update after
+every fourth batch then also comes after batch 2 of the second epoch, inside a group.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ class LegacyLoop(TrainerLoop):
         self._is_accumulating = False
         self._is_in_saved_group = False
         self._needs_placing = False
+        """The loader is positioned only after the rest of a restored group has been trained on."""
         self._is_first_of_group = False
 
     def _take_over_methods(self) -> None:
@@ -189,6 +193,7 @@ class LegacyLoop(TrainerLoop):
     def _get_batch_samples(
         self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any
     ) -> Any:
+        """Return the next group. After a restart, that may be the rest of a saved one."""
         if self._is_in_saved_group:
             self._is_in_saved_group = False
             self.own_loop.begin()

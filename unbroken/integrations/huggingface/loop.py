@@ -3,6 +3,13 @@
 `UnbrokenCallback` creates a `TrainerLoop` in `on_train_begin`, and passes its events on. The loop
 replaces some of the Trainer's methods. `_run_epoch` resumes at the saved epoch and batch,
 `_get_batch_samples` is the boundary between two steps, and `_training_step` records each loss.
+
+Three kinds of start need more than that:
+
+- A resume inside an epoch moves the real loader to its position. The Trainer skips the finished
+  batches in a dummy loader (`_stand_in_arguments`).
+- A resume from an early snapshot first repeats that step's evaluation and save (`step_end.py`).
+- A new run from `start_from` *adopts* the position in that checkpoint's `trainer_state.json`.
 """
 
 from __future__ import annotations
@@ -305,6 +312,7 @@ class TrainerLoop(Adapter):
             self._call_epoch_hooks(progress.epoch)
 
     def _convert_position(self, change: SplitChange, updates_per_epoch: int) -> None:
+        """Express the epoch's finished batches in updates of today's batch split."""
         progress = self._progress
         done = change.batches(progress.updates * change.before["accumulation"])
         if done == change.now["batches"]:
@@ -350,6 +358,7 @@ class TrainerLoop(Adapter):
             self._call_epoch_hooks(progress.epoch)
 
     def _train_epoch(self, epoch: int, given: dict[str, Any]) -> None:
+        """Run the Trainer's own `_run_epoch` for the rest of an epoch. `given` is its arguments."""
         trainer = self.trainer
         self._done = self._batches_done()
         try:

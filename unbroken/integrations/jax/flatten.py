@@ -216,7 +216,8 @@ class _Walk:
     def _choose_replica(self, array: Any) -> int | None:
         """Return the replica that stores an array: the one with the fewest bytes so far.
 
-        All processes choose the same.
+        All processes choose the same. An array within one process is stored by the leader, which is
+        process 0, so the others get None.
         """
         if array.is_fully_addressable:
             return 0 if self._is_leader else None

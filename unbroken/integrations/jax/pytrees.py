@@ -129,7 +129,11 @@ class Pytrees:
         """Write and commit a checkpoint, as `CheckpointWriter.save` does, on the background threads
         of all processes.
 
-        `saving` is None except on process 0.
+        Args:
+            saving: The writer that commits. It is None except on process 0.
+            base, loaded_root: The checkpoint that the state descends from, and its state root.
+            logged: The metrics to journal with the step.
+            stays: Returns True while the bytes of `parts` are intact.
         """
         processes = self._background
         state = NodeState(parts, {processes.index: ()})

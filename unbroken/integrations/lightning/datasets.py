@@ -27,9 +27,9 @@ class ModuleDatasets:
         self._of_loader = [weakref.ref(one) for one in self._find()]
 
     def savable(self) -> list[Any]:
-        """Return the data sets, unless the loader will go on to read one that has been replaced.
+        """Return the module's data sets if a restart could create the right loader from them.
 
-        A restart could not create that loader from them.
+        That is so if the loader is about to be reloaded, or was reloaded from these very ones.
         """
         is_current = self.keeps_reloaded_loader() and not self.have_changed()
         return self._find() if is_current or self._fit._should_reload_train_dl else []

@@ -119,6 +119,7 @@ class LightningBatch:
         return min(whole, _count(self._trainer.limit_train_batches, whole))
 
     def _deal(self, loader: Any, kept: KeptBatch) -> None:
+        """Give the loader a sampler that deals, and validate after the same planned batches."""
         trainer = self._trainer
         batches = loader.batch_sampler
         length = self._planned_length(batches, kept)
@@ -139,6 +140,7 @@ class LightningBatch:
             )
 
     def _scale_intervals(self, loader: Any, kept: KeptBatch) -> None:
+        """For a loader that cannot deal, scale the settings that count batches."""
         trainer = self._trainer
         for name in ("limit_train_batches", "val_check_interval"):
             if isinstance(value := getattr(trainer, name, None), int):

@@ -151,7 +151,8 @@ class Progress:
     def resplit(self, change: SplitChange, *, is_kept: bool) -> None:
         """Convert the restored position to another batch split.
 
-        `is_kept` means that the run keeps its global batch.
+        `is_kept` means that the run keeps its global batch. Metadata with "planned_ranks" counts
+        the batches of one of the run's original ranks (`kept_batch.py`).
         """
         saved = deepcopy(dict(self._saved))
         if change.is_dealt or change.before["accumulation"] != change.now["accumulation"]:
@@ -309,6 +310,7 @@ class RankPart:
         }
 
     def _of_pass(self) -> dict[str, Any]:
+        """Return the sums of this epoch's metrics, and the newest values that were logged."""
         connector = self._trainer._logger_connector
         logged = {
             key: one
@@ -387,6 +389,7 @@ class RankPart:
     def _call_load_hooks(
         self, saved: Mapping[str, Any], states: dict[str, Any], of_datamodule: dict[str, Any]
     ) -> None:
+        """Call `on_load_checkpoint` with a checkpoint that has what `on_save_checkpoint` added."""
         checkpoint: dict[str, Any] = {}
 
         def assemble() -> None:
@@ -481,8 +484,10 @@ class RankPart:
         return dict(self._module.named_parameters()) if is_flat else self._module.state_dict()
 
     def _saved_by_hooks(self) -> dict[str, Any]:
-        """Return the keys that `on_save_checkpoint` of callbacks and module sets: in the
-        checkpoint, and in the dicts directly below it.
+        """Call `on_save_checkpoint` of the callbacks and the module, and return what they set.
+
+        "hooks" has the keys that they set in the checkpoint itself, and "hook_edits" those in the
+        dicts directly below it.
         """
         callbacks = self._with_hooks()
         if not callbacks and type(self._module).on_save_checkpoint.__qualname__.startswith(

@@ -53,11 +53,14 @@ def kept_batch(megatron: Any, plan: StepSplit | None) -> KeptBatch | None:
     ranks = mpu.get_data_parallel_world_size()
     plan = plan or StepSplit(args.micro_batch_size, max(megatron.get_num_microbatches(), 1), ranks)
 
+    # The data-parallel ranks must divide the micro-batches of a step, of each stage of a ramp-up,
+    # and of an evaluation.
     counts = [plan.num_batches, *(size // args.micro_batch_size for size in _ramp_sizes(args))]
     if plan.num_batches % ranks == 0 and getattr(args, "eval_global_batch_size", None):
         counts.append(
             args.eval_global_batch_size // (args.eval_micro_batch_size or args.micro_batch_size)
         )
+    # The world size must also be a multiple of the ranks that hold one copy of the experts.
     of_experts = (
         mpu.get_expert_tensor_parallel_world_size() * mpu.get_expert_model_parallel_world_size()
     )

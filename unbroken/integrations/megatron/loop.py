@@ -4,6 +4,9 @@ Megatron still writes its `iter_N` folders.
 
 The loop consists of functions of `megatron.training.training`, which is therefore the "trainer".
 Their names are stable and their parameters are not, so arguments are found by name.
+
+Megatron evaluates and saves inside an iteration. To repeat that after an early snapshot, a restart
+begins one iteration earlier and *passes through* it: `train_step` only returns the saved result.
 """
 
 from __future__ import annotations

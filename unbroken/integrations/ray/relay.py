@@ -105,9 +105,9 @@ class Gateway:
     def move_rank_0(self, node: str) -> int:
         """Note that rank 0 is on `node`, and return how often the coordinator has changed nodes.
 
-        After a restart, Ray may leave out the last coordinator's node, whose agent must first
-        commit its snapshot. A higher count takes the run's lease at once, so the count stays if
-        that node still trains.
+        After a restart, Ray may put rank 0 elsewhere. The old coordinator must then commit its
+        snapshot and exit, before the count rises: an agent with a higher count takes the run's
+        lease at once. The count stays if the old coordinator still has workers.
         """
         before = self._keepers.get(self._first_node) if node != self._first_node else None
         if before is not None:
@@ -126,6 +126,7 @@ class Gateway:
         return ask(self._path, link.line(link.Relayed(driver.pid)) + data, timeout_s=None)
 
     def _follow_launcher(self) -> None:
+        """Close unused keepers whenever a run is opened, and end all when the launch has ended."""
         num_opened = 0
         while is_alive(self._launcher):
             launch = link.tell(link.Ask(), self._path) or link.Launch()

@@ -1,8 +1,8 @@
-"""Decide whether a phase of verl's loop hangs, such as the rollout or the actor's update.
+"""Decide whether a phase of verl's loop hangs, such as the rollout or the policy's update.
 
 The phases of a step differ too much for one limit, so each learns its own from the longest time
-that it has gone without progress. An actor that computes gets far longer. It may also be spinning
-in a collective, so it does not get for ever.
+that it has gone without progress. The limit is far longer while a Ray actor uses the CPU. There
+still is one, because that actor may only be spinning in a collective.
 """
 
 from __future__ import annotations
@@ -62,6 +62,7 @@ class Standstill:
         if self._timeout_s:
             return self.lasted_s > self._timeout_s
         learned_s = FACTOR * self._longest_s.get(self._phase, 0.0)
+        # A phase that has never ended has learned nothing yet, so it gets a step's whole timeout.
         floor_s = IDLE_FLOOR_S if self._phase in self._has_ended else STEP_TIMEOUT_S
         is_idle_too_long = self._idle_s > max(floor_s, learned_s)
         return is_idle_too_long or self.lasted_s > max(BUSY_FLOOR_S, learned_s)

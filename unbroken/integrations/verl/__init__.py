@@ -1,6 +1,10 @@
 """Attach to verl's synchronous trainer.
 
-Its loop runs in one Ray actor, the *controller*, and the models are in others. `controller.py`
+verl trains a language model by reinforcement learning. Each step generates responses to prompts
+(the *rollout*), and updates the model on them. verl calls that model the *actor*, and PPO's value
+model the *critic*. A *Ray actor* is a process.
+
+The loop runs in one Ray actor, the *controller*, and the models are in others. `controller.py`
 drives an ordinary `Adapter` in each training worker (`worker.py`), and its own state travels in
 their snapshots. `batches.py` keeps the step's rollout, and `watch.py` finds hangs. A failure
 restarts the driver.

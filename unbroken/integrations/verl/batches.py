@@ -58,7 +58,8 @@ class KeptBatches:
     def discard_unneeded(self, step: int) -> None:
         """Keep only the trained batches whose early snapshots a restart may load.
 
-        A peer may have only that of `step`, and the restored one has become a checkpoint.
+        Those are of `step`, because a peer may have no newer snapshot, and of the step that this
+        process has resumed from, whose early snapshot has become a checkpoint.
         """
         self.discard(kept=(_name(step, "trained"), _name(self._base_step, "trained")))
 

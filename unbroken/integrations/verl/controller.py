@@ -7,6 +7,9 @@
 
 After a restore of an early snapshot, verl's loop runs that step's iteration again, and `step` only
 returns the kept batch. So the rest of the iteration is always verl's own code.
+
+To *keep* a batch is to store it in the run folder (`batches.py`). A restart that finds a kept
+rollout does not generate it again. The rollout engine *sleeps* while the models are updated.
 """
 
 from __future__ import annotations
@@ -73,9 +76,11 @@ class Controller:
         self._keeping = OptionalPart("the keeping of rollouts")
         self._is_resumed = False
         self._repeats_end = False
+        """The run resumes from an early snapshot, and has yet to repeat the rest of that step."""
 
         # The step in progress.
         self._rollout: dict[str, Any] | None = None
+        """The kept rollout that a restart has found, until its step takes it."""
         self._first_prompts = ""
         self._keep_rollout: Callable[[], object] | None = None
         self._state_before: dict[str, Any] | None = None
@@ -151,6 +156,7 @@ class Controller:
         self._batches.discard()
 
     def _step(self, step: Callable[..., Any], metrics: dict[str, Any], times: Any) -> Any:
+        """Wrap `PPOTrainer.step`, which makes the rollout and the updates."""
         trainer = self._trainer
         number = trainer.global_steps
         if self._repeats_end:
@@ -173,11 +179,13 @@ class Controller:
         return batch
 
     def _begin_step(self) -> None:
+        """Tell the workers that this step begins, unless they have been told already."""
         state, self._state_before = self._state_before, None
         if state is not None:
             self._on_workers(worker.call, WorkerAdapter.step_begins, state)
 
     def _trained_batch(self, metrics: dict[str, Any], times: dict[str, float]) -> Any:
+        """Stand in for the step of a restored early snapshot, and return its kept batch."""
         trainer = self._trainer
         self._repeats_end = False
         kept = self._batches.resume(trainer.global_steps)
@@ -205,6 +213,7 @@ class Controller:
         return prompts
 
     def _sample(self, sample: Callable[..., Any], *, partition_id: str, **kwargs: Any) -> Any:
+        """Wrap the replay buffer's `sample`, which waits for the rollout. Prefer a kept one."""
         if partition_id != "train":
             return sample(partition_id=partition_id, **kwargs)
         if (kept := self._rollout) is not None:

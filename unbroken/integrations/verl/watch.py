@@ -1,6 +1,9 @@
 """Watch the controller, which runs verl's loop, and end it if an actor dies or a step hangs.
 
 verl notices neither during a rollout. It polls for ever, or trains on the responses that it has.
+
+An actor is one of Ray's processes here, except in `PHASES`, where it is verl's policy model. A step
+hangs if a phase shows no progress, such as a new token, for too long (`Standstill`).
 """
 
 from __future__ import annotations
@@ -139,6 +142,7 @@ class Watch:
         while not self._has_ended.wait(LOOK_S):
             self._require_actors()
             now_s = self._actors.cpu_seconds()
+            # An idle engine may use a whole core, so go by its tokens if it shows them.
             if (generated := self._engines.progress) is not None:
                 now_s = {name: now_s[name] for name in now_s.keys() - self._engines.states.keys()}
             used_s = [abs(now_s[name] - before_s.get(name, 0.0)) for name in now_s]

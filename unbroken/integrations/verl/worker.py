@@ -1,6 +1,17 @@
 """The adapter in each of verl's training workers, which hold the models but do not run the loop.
 
-`Controller` calls `open_run` in each worker's actor, and then sends the events through `call`.
+A worker is a Ray actor, which the parameter `actor` always means. The engine named "actor" is
+another thing: verl's policy model. An *engine* holds one model with its optimizer and scheduler.
+
+`Controller` runs the loop in another process. It calls `open_run` in each worker, and then sends
+the events through `call`. One iteration of verl's loop goes like this:
+
+    step_begins       the boundary of the step before, with its snapshot
+                      verl generates responses to prompts (the rollout), and updates the models
+    step_ended        the step is journalled, and may get an early snapshot
+                      verl saves, sends the weights to the rollout engine, validates and logs
+
+Both events bring the controller's own state, such as its data position, for the next snapshot.
 """
 
 from __future__ import annotations
@@ -36,7 +47,7 @@ class Job(NamedTuple):
 
 
 class Start(NamedTuple):
-    """The controller's restored state, or None for a new run.
+    """What `open_run` has restored. `controller` is the controller's state, or None in a new run.
 
     With `is_early`, that step's save, validation and log are still to come.
     """
@@ -64,7 +75,7 @@ def call(actor: Any, method: Callable[..., None], *args: Any) -> None:
 
 
 class WorkerAdapter(Adapter):
-    """Saves the actor's and the critic's training engines. The reference model never changes."""
+    """Saves the engines of the policy and the critic. The reference model never changes."""
 
     def __init__(self, actor: Any, directory: str, job: Job, exits: ExitStack) -> None:
         super().__init__(actor, directory, **OPTIONS)
@@ -131,7 +142,15 @@ class WorkerAdapter(Adapter):
     def step_ended(
         self, controller: dict[str, Any], first_prompts: str, num_prompts: int, is_kept: bool
     ) -> None:
-        """Journal the step. If its batch `is_kept`, a restart can do the rest of the iteration."""
+        """Journal the step, after its updates.
+
+        Args:
+            controller: The controller's state after the step.
+            first_prompts: A digest of the step's first fetch of prompts, which identifies its data.
+            num_prompts: The prompts of the whole step. Only rank 0 counts them.
+            is_kept: The controller has stored the step's batch. Only then does an early snapshot
+                help, because a restart needs that batch for the rest of the iteration.
+        """
         self.controller = controller
         _await_device()
         self.begin_batch(first_prompts, 0 if dist.get_rank() else num_prompts)
@@ -147,6 +166,7 @@ class WorkerAdapter(Adapter):
         self._exits.close()
 
     def _await_copy(self) -> None:
+        """Wait for a snapshot's background copy, because offloading will replace the tensors."""
         loop = self.own_loop
         loop.safeguard.call(lambda: loop.session.checkpointer.persistence.settle(wait=True))
 
