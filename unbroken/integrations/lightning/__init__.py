@@ -205,7 +205,16 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
 class FittedLoop(Adapter):
     """The adapter for one `fit()` call.
 
-    The run opens when the training loader and the optimizers exist.
+    The run opens when the training loader and the optimizers exist. A resume inside an epoch then
+    goes like this:
+
+        _loader_created     opens the run, and marks the epoch as not started (`_continue_run`)
+        _call_epoch_hooks   Lightning starts that epoch, so its hooks run a second time
+        _epoch_begins       undoes their effects, and has the loader draw the saved order again
+        _after_fetch        puts the generators back to the restored step
+
+    The *order* is an epoch's shuffle. A loader that `starts_early` draws it in `iter()` already, as
+    one with workers does, and others at their first fetch.
     """
 
     declaration = declared.LIGHTNING_LOOP
@@ -381,6 +390,7 @@ class FittedLoop(Adapter):
 
     @guarded
     def _before_validation(self, fetcher: Any) -> None:
+        """Keep the step if a validation or the end of the epoch follows."""
         validates = bool(self._fit.epoch_loop._should_check_val_fx(fetcher))
         if validates or ends_epoch(self.trainer):
             self._keep_step(validates=validates)
@@ -599,6 +609,7 @@ class FittedLoop(Adapter):
             builtin.finalize_finished(self.trainer)
 
     def _open_and_position(self) -> None:
+        """Open the run before Lightning's loop starts, and create the loader of the saved epoch."""
         fit = self._fit
         self._is_running = True
         if not self.resume_order.has_loader:
