@@ -30,7 +30,8 @@ _MEASUREMENTS = re.compile(
 
 
 def read_contents(paths: Iterable[str]) -> Contents:
-    return {path: _items(path) for path in paths if os.path.isfile(path)}
+    """Return the files' items. Each file has at least one, so that its absence shows."""
+    return {path: _items(path) | {"a file"} for path in paths if os.path.isfile(path)}
 
 
 def different_files(whole: Contents, *resumed: Contents) -> list[str]:

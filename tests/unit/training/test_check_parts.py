@@ -37,6 +37,14 @@ def test_a_log_differs_by_what_both_resumes_repeat_apart_from_times(tmp_path, te
     assert different_files(*contents) == [str(path)] * differs
 
 
+@pytest.mark.parametrize("content", [b"", b"\x80\x04N."], ids=["empty", "a pickle"])
+def test_a_file_whose_content_is_not_compared_can_still_be_lost(tmp_path, content):
+    (path := tmp_path / "best").write_bytes(content)
+    whole = read_contents([str(path)])
+    assert different_files(whole, {}, {}) == [str(path)]
+    assert not different_files(whole, whole, whole)
+
+
 def test_a_cleared_folder_comes_back_and_only_caches_and_others_files_stay(tmp_path):
     (tmp_path / "list").mkdir()
     (out := tmp_path / "out").mkdir()

@@ -22,7 +22,7 @@ from unbroken.core.order.mixture import Part
 from unbroken.core.order.skips import NO_SKIPS, Skips
 from unbroken.data.source import Keyed, answers_for_many
 
-MAX_LINE_CHARS = 64
+MAX_LINE_CHARS = 10_000
 """Maximum line length in a skip file."""
 
 MAX_NAME_CHARS = 100
@@ -271,12 +271,15 @@ def _few(num: int, where: str) -> None:
 
 def _from_file(path: str) -> Iterator[int | range]:
     """Parse lines such as `17`, or `20:30` for 20 to 29. A # starts a comment."""
-    with open(path, encoding="utf-8") as file:
+    with open(path, encoding="utf-8-sig") as file:
         for number, line in enumerate(iter(lambda: file.readline(MAX_LINE_CHARS + 1), ""), start=1):
+            if len(line) > MAX_LINE_CHARS:
+                raise ValueError(
+                    f"{path} line {number} has more than {MAX_LINE_CHARS:,} characters. Write one "
+                    "id or range on each line"
+                )
             text = line.split("#", 1)[0].strip()
             try:
-                if len(line) > MAX_LINE_CHARS:
-                    raise ValueError
                 bounds = [int(bound) for bound in text.split(":")] if text else []
                 if len(bounds) == 2:
                     yield range(*bounds)
