@@ -365,7 +365,7 @@ class AgentClient:
             self._note(message)
 
     def write_again(self, step: int, timeout_s: float, *, milestone: bool) -> None:
-        """Like `wait_for_step`, but have the agent retry a write that failed in an outage."""
+        """Like `wait_for_step`, but have the agent retry a write that the storage has failed."""
         last = (step, milestone)
         if self.lost is None and self.has_met_outage(*last):
             self.failures = [one for one in self.failures if (one.step, one.milestone) != last]
@@ -463,6 +463,7 @@ class AgentClient:
         return message, list(fds)
 
     def _note(self, message: Message) -> None:
+        """Record or log a notification: a message that answers no request of this client."""
         if isinstance(message, Note) and message.name == NEWS_KEY:
             tell = logger.info if message.facts.get("is_over") else logger.warning
             tell(message.facts.get("text"))

@@ -1,7 +1,9 @@
 """The coordinator's view of the memory snapshots on all nodes.
 
-`SnapshotRegistry` asks it which snapshots are complete. For example, step 90 on three nodes is
-complete if nodes 0 and 1 have their parts, and node 1 also has a peer copy of the lost node 2's.
+`SnapshotRegistry` asks it which snapshots are complete. A node's *part* of a snapshot consists of
+the slots of its ranks, and another node keeps a *peer copy* of it. For example, step 90 on three
+nodes is complete if nodes 0 and 1 have their parts, and node 1 also has a copy of the lost node
+2's. To *hold* a snapshot is to keep the ranks from overwriting it.
 """
 
 from __future__ import annotations
@@ -25,7 +27,11 @@ LOCAL = ""
 
 
 class _Choice(NamedTuple):
-    """The cached parts that make up a snapshot, and the inputs from which they were chosen."""
+    """The parts that make up a snapshot, each with its agent, or none if it is incomplete.
+
+    The last three fields tell whether this cached result is current: this node's parts, and the
+    versions of the `RemoteSnapshot`.
+    """
 
     parts: dict[SnapshotPart, str]
     has_copy: bool
@@ -180,8 +186,10 @@ class ClusterTable(SlotTable):
         )
 
     def sweep(self, needed: Collection[MemoryCut], world_size: int) -> None:
-        """Close unneeded slots, and withdraw each hold that is neither `needed` nor was requested
-        again since the last call.
+        """Set `to_hold`, and close the slots that have no further use.
+
+        `needed` are the cuts that all nodes hold. A cut that the followers have yet to confirm is
+        kept too, but only if `hold` has asked for it again since the last call.
         """
         kept = self._requested | set(needed)
         self._requested = set()

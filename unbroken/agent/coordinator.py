@@ -3,6 +3,10 @@
 It chooses the restore step, writes the journal and commits checkpoints. Each node writes its own
 share of a checkpoint, but only this agent writes the log. The event loop does only short disk work.
 A second thread persists snapshots.
+
+This class mostly passes messages on. A start goes to `StartHandler`, snapshots and the journal to
+`SnapshotRegistry`, and all that concerns other nodes to `Followers`. `_turn` runs the periodic work
+of these parts. *Facts* are the fields of the run's status, which clients and the lease show.
 """
 
 from __future__ import annotations
@@ -195,7 +199,8 @@ class Coordinator(NodeAgent):
         self._registry.settle()
 
     def _node_facts(self) -> dict[str, Any]:
-        # Computing the clocks visits every rank, so it is done only once per heartbeat.
+        # The *clocks* list the step of each rank's newest snapshot and peer copy. That visits every
+        # rank, so it is done only once per heartbeat.
         if (now_s := self._clock.monotonic()) >= self._clocks_due_s:
             clock = self._registry.table.clock
             self._clocks_due_s = now_s + self._followers.heartbeat_s
@@ -275,6 +280,7 @@ class Coordinator(NodeAgent):
         self._settle(gone)
 
     def _settle(self, gone: dict[int, str]) -> None:
+        """Tell the registry of ranks that have left. A *keeper* is a launcher that may restart."""
         if gone and self._server.keepers:
             self._registry.expect_restart()
         self._registry.settle(gone)
@@ -359,6 +365,7 @@ class Coordinator(NodeAgent):
     # Answers
 
     def _retain(self, client: Client, message: m.Retain | m.Begin) -> None:
+        """Collect the ids of the starting job's followers. A large job needs several messages."""
         only_rank_0(client)
         if client is not self._retained_by:  # an earlier rank 0 may have died before its `Begin`
             self._retained = set()
@@ -429,6 +436,10 @@ class Coordinator(NodeAgent):
         self._arbiter.refuse(message)
 
     def _note(self, client: Client, note: m.Note) -> None:
+        """Act on an event that a worker, the launcher or the health monitor reports.
+
+        An event without a case here, such as a restart, is kept for the next generation's journal.
+        """
         if note.name == UNPROTECTED.name:
             self._registry.note_unprotected(note.facts)
             return
@@ -443,8 +454,8 @@ class Coordinator(NodeAgent):
             return
         if note.name == GAVE_UP.name:
             self._registry.end_restart()
-        # Notes usually wait for the next generation's journal. After the launcher has given up,
-        # there is none, and the user may run `unbroken status` at once.
+        # After the launcher has given up, no generation follows, and the user may run
+        # `unbroken status` at once.
         if note.name == GAVE_UP.name and self._registry.last_applied is not None:
             self._registry.write_events(
                 [_event(one, self._registry.last_applied) for one in (*self._notes, note)],

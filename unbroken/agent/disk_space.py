@@ -91,7 +91,10 @@ class DiskSpace:
         )
 
     def has_room_for_history(self) -> bool:
-        """Return False while the disk is short. A history would only hit a quota again."""
+        """Return True if the older checkpoints of `store/commits/history.py` may be kept.
+
+        They may not while the disk is short, nor ever after a quota, which they would hit again.
+        """
         return not (self.has_quota or self.is_short())
 
     def is_full(self) -> bool:

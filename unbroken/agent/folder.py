@@ -6,6 +6,13 @@ choice of the step from which a start continues.
     opened                        all ranks have loaded it, so log the new generation
 
 No checkpoint is deleted between `begin` and `opened`, because the start may still need it.
+
+- The *lease* is the right to write the run. One agent has it at a time.
+- To *withdraw* a checkpoint is to log that it is no longer kept. `Remover` then deletes its files.
+- The *history* is the older checkpoints, one per recent hour and day, that stay only while the disk
+  has room (`store/commits/history.py`).
+- `copy_to` is a second place for the checkpoints. An *archived* milestone may be only there.
+- A *note* is a sentence for the user, which the plan carries to rank 0.
 """
 
 from __future__ import annotations
@@ -431,13 +438,14 @@ class RunFolder:
         self._withdraw(repository, keep)
 
     def make_room(self) -> None:
-        """Thin the history out as the disk fills. While the disk is short, delete the history, and
-        then recent checkpoints, oldest first.
+        """Delete checkpoints as the disk fills. Call in the persist thread, between two saves.
 
-        Call in the persist thread, between two saves.
+        1. Thin the history out if it exceeds its share of the disk.
+        2. Once the next checkpoints may not fit (the disk is *short*), delete the whole history.
+        3. While the disk is still short, lower `keep.newest` one by one, down to 1. Checkpoints
+           that another rule retains, such as milestones, stay.
 
-        The newest stays, and so does each that another rule than `keep` retains. Raises OSError or
-        UnbrokenError.
+        Raises OSError or UnbrokenError.
         """
         repository = self._repository
         if repository is None or self._live_journal is None or not self._may_delete:
@@ -613,7 +621,19 @@ class RunFolder:
         exclude: dict[Key, str],
         last_step: int,
     ) -> tuple[Choice, Plan]:
-        """Choose the state to load, and find what the next step is compared with."""
+        """Choose the state to load, and find what the next step is compared with.
+
+        Usually that state is the newest. It is an older one in three cases:
+
+        - The start is a rollback, which sets `request.at_most`.
+        - An earlier start has stopped on purpose (a `Halt`), and has asked to go back.
+        - The run's first resume would have no loss to compare (`first_attempt.py`).
+
+        Args:
+            witnessed: See `begin`.
+            exclude: What this start has failed to restore, with the reasons.
+            last_step: The last step of the generation that has ended.
+        """
         if request.at_most is None and (step := self._step_without_loss(exclude)) is not None:
             request = msgspec.structs.replace(request, at_most=step)
         choice = self._choose(request, memory, witnessed, exclude, last_step)
@@ -751,6 +771,7 @@ class RunFolder:
         return 1 + max([*known, *(number for number in journals if number is not None)], default=-1)
 
     def _root(self, choice: Choice) -> str:
+        """Return the state root that the log has for the chosen state, or "" if it has none."""
         if choice.commit is not None:
             return choice.commit.state_root
         if self._repository is None or choice.cut is None:

@@ -1,8 +1,9 @@
 """A follower: the agent of a node other than rank 0's.
 
-It holds its node's snapshots, and writes that node's share of each checkpoint. It reports its state
-to the coordinator in an `Inventory`, obeys the `Directive` that it gets back, and relays its
-workers' messages.
+It holds its node's snapshots, and writes that node's share of each checkpoint. It tells the
+coordinator in an `Inventory` which workers and snapshots it has, and relays its workers' messages.
+The coordinator's `Directive` says which snapshots to *hold*, so that no rank overwrites them. It is
+also the coordinator's heartbeat.
 """
 
 from __future__ import annotations
@@ -82,8 +83,8 @@ class Follower(NodeAgent):
         self._heartbeat_s = HEARTBEAT_S
         self._last_commit: LastCommit | None = None
         self._has_stand_in = False
-        self._num_heard = 0
-        self._is_reopened = False
+        self._num_heard = 0  # the number of the last broadcast, so that missed ones can be resent
+        self._is_reopened = False  # this agent has connected again by itself
         self._directive = Directive()
         self._reported: Inventory | None = None
         self._outbox = Outbox()
@@ -169,6 +170,10 @@ class Follower(NodeAgent):
             self._reconnection = Reconnection(broken, self._server.wake)
 
     def _watch_if_silent(self) -> None:
+        """Prepare to commit without a silent coordinator, in case the job stops meanwhile.
+
+        One of the followers then acts as the coordinator, and is called the *stand-in*.
+        """
         if self._last_commit is not None or self._last_socket is None:
             return
         silent_s = self._clock.monotonic() - self._heard_s

@@ -1,4 +1,9 @@
-"""The coordinator's connections to the agents of the other nodes."""
+"""The coordinator's connections to the agents of the other nodes, its *followers*.
+
+Each follower sends an `Inventory` of its workers and snapshots whenever they change. All get the
+same `Directive`, which names the snapshots that they must keep, and is repeated as a heartbeat.
+Only the tasks of a checkpoint and the orders for peer copies differ from node to node.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,25 @@
 """Decide whether a job hangs: a pure function of what each node reports about its ranks.
 
-`HangJudge` calls `judge` once every node has reported a `Stall`. Ranks depend on each other, so the
-job is timed as a whole. For example, if rank 5 is stuck in its loader and the others wait for it in
-a collective, only rank 5's time limit applies. The job hangs when no rank has sent a heartbeat (a
-*mark*) or done any work for longer than that limit. Time does not count while a rank is in a
-debugger or the whole job is stopped.
+A rank sends a heartbeat (a *mark*) whenever it enters a phase, such as loading a batch. Once no
+rank has made one for a while, every node has reported a `Stall`, and `HangJudge` calls `judge`.
+Ranks depend on each other, so the job is timed as a whole. For example, if rank 5 is stuck in its
+loader and the others wait for it in a collective, only rank 5's time limit applies.
 
-A rank's `evidence.state` is "working", "waiting" (as in a collective), "stuck" (idle, but not
-waiting), "frozen" (stopped by a signal) or "debugged". A limit is *given* if the user has set
-`hang_timeout`. Otherwise it is *learned* from the step times.
+A rank's `evidence.state` is "working" (it computes or transfers data), "waiting" (as in a
+collective), "stuck" (idle, but not waiting), "frozen" (stopped by a signal) or "debugged". The job
+hangs when the limit is exceeded by:
+
+- the time since the last mark, while some rank is working. An endless loop is thus a hang too.
+- the time since the last mark or the last work, whichever is later, while no rank is working.
+
+Both times start again while a rank is in a debugger, or all ranks are frozen.
+
+The *step limit* (`step_s`) is the time allowed between two marks of an ordinary step. It is *given*
+if the user has set `hang_timeout`, and otherwise *learned* from the step times. Other activities
+get longer: docs/failures.md#time-allowed has the table. A *pause* is an evaluation or a save.
+
+An *alarm* ends the workers, and the third alarm at one step stops the job. A step may only be slow,
+so each try gets more `patience`: a factor of 1 at first, 4 after one alarm, and 16 after two.
 """
 
 from __future__ import annotations
@@ -41,7 +52,7 @@ LATE_SHARE = 1 / 3
 """A rank counts as late, and is examined, after this share of the time that a step may take."""
 
 PAUSE_FACTOR = 20.0
-"""All ranks may be idle in an evaluation or save for this many times the longest earlier one."""
+"""Idle ranks get this many times the longest earlier pause, or gap in the first steps."""
 
 _LONG_PHASES = {
     Phase.EVAL: EVAL_TIMEOUT_S,
@@ -75,10 +86,10 @@ class Stall(Struct, frozen=True, kw_only=True):
         marks: The sum of its ranks' heartbeat counts. Another sum means another stall.
         idle_s: How long the stall had lasted when it was first reported.
         step: The earliest step that a rank is at.
-        limit_s: How long a part of a step may take.
+        limit_s: The step limit of this node's ranks.
         is_given: The user has set that limit.
-        pause_s: The longest evaluation or save so far, or None before the first.
-        warm_up_s: The longest part of a step in an earlier start's first steps, or None.
+        pause_s: The longest gap between two marks, warm-up aside. None until a pause has ended.
+        warm_up_s: The longest gap between two marks in an earlier start's first steps, or None.
     """
 
     ranks: tuple[RankStall, ...] = ()
@@ -126,9 +137,7 @@ class Alarm(Struct, frozen=True, kw_only=True):
 
 
 def limit(times: Sequence[float], timeout_s: float | None) -> float:
-    """Return the seconds that a part of a step may take, given the durations of whole steps and the
-    user's `hang_timeout`.
-    """
+    """Return the step limit, from the durations of recent steps and the user's `hang_timeout`."""
     if timeout_s is not None:
         return timeout_s
     if len(times) < MIN_STEP_TIMES:
@@ -162,9 +171,9 @@ def allowed(one: RankStall, step_s: float, *, is_given: bool, has_hung: bool = F
     """Return how long the job may wait for this rank.
 
     Args:
-        step_s: The limit for a part of a step.
-        has_hung: The job was restarted after a hang, and has not got past it. A device that stays
-            broken hangs in the first step.
+        step_s: The step limit. No rank gets less.
+        has_hung: The job was restarted after a hang, and has not got past it. An idle rank then
+            gets no extra time for its first steps, because a broken device hangs there again.
     """
     evidence, long_s = one.evidence, max(STEP_TIMEOUT_S, step_s)
     if evidence.state == "frozen":
@@ -187,8 +196,18 @@ def judge(
 ) -> Judgement:
     """Explain the stall and say whether it is a hang.
 
-    `patience` scales a learned limit that has already fired at this step. `restart_s` is the cost
-    of going on without one node, if the job can.
+    The limit is found in this order, so a later increase overrides an earlier decrease:
+
+    1. After an exception or a proven mismatch of collectives, it is short. Go on at 5.
+    2. Otherwise it is the longest that `allowed` gives any rank that the others wait for.
+    3. It falls if all those ranks are idle in a pause or in their first steps. The hour or day of
+       `allowed` then gives way to a multiple of what earlier ones have taken.
+    4. Unless it is given, it rises to the collective timeout for a working rank or a last try.
+    5. It rises if a rank has exited, or if all ranks wait and the network may yet recover.
+
+    Args:
+        patience: Multiplies a learned limit. It is `HANG_PATIENCE ** n` after n alarms at a step.
+        restart_s: The cost of going on without one node, or None if the job cannot.
     """
     ranks = [one for stall in stalls for one in stall.ranks]
     world_size = max(stall.world_size for stall in stalls)
@@ -299,7 +318,7 @@ def _pause_limit(stalls: Sequence[Stall], patience: float) -> float:
     The limit applies only to the first two alarms at a step. A third would stop the job, although
     the rank may only be waiting for a slow server (I23).
     """
-    if patience > HANG_PATIENCE:
+    if patience > HANG_PATIENCE:  # there have been two alarms
         return math.inf
     earlier_s = [stall.pause_s for stall in stalls if stall.pause_s is not None]
     if not earlier_s:
@@ -308,7 +327,11 @@ def _pause_limit(stalls: Sequence[Stall], patience: float) -> float:
 
 
 def _timed(ranks: Sequence[RankStall]) -> Sequence[RankStall]:
-    """Return the ranks that the others depend on."""
+    """Return the ranks that the others wait for, whose limits therefore count.
+
+    Those are the frozen ranks, or else those that are not waiting. If all are waiting, they are the
+    ranks that have not reached the step's collective, or else all.
+    """
     frozen = [one for one in ranks if one.evidence.state == "frozen"]
     not_waiting = [one for one in ranks if one.evidence.state != "waiting"]
     behind = [one for one in ranks if one.phase != Phase.COLLECTIVE]

@@ -1,5 +1,8 @@
-"""The coordinator's part in hang detection: time a stall of the whole job, say who is late, and
-raise the alarm.
+"""The coordinator's side of hang detection: time a stall of the whole job, and raise the alarm.
+
+Each node's `Watchdog` reports a `Stall` when its ranks have sent no heartbeat for a while. Once all
+nodes have, `status` names the *late* ranks, which hold the others up. When the time limit of
+`hang.py` has passed, an `Alarm` orders the watchdogs to end the workers.
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ class HangJudge:
             traceback.print_exc()
 
     def _judge(self, since_s: float) -> None:
+        """Judge the job, `since_s` after the last time. It is not stalled unless all nodes are."""
         stalls: list[Stall] = []
         for stall in self._stalls():
             if stall is None:

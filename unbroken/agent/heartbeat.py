@@ -1,15 +1,19 @@
 """A rank's heartbeat: a shared-memory page that records its progress, followed by space for stack
 dumps.
 
-The node agent creates and reads the page; the rank writes a few numbers and never blocks. The agent
-can therefore locate a rank that is stopped, stuck in C code or holding the GIL, and no background
-thread can make a stuck loop look alive. A signal handler writes the rank's stacks after the page.
-The shared file offset gives their length.
+The node agent creates and reads the page. The rank writes a few numbers (a *mark*) whenever it
+enters a `Phase`, and never blocks. The agent can therefore locate a rank that is stopped, stuck in
+C code or holding the GIL, and no background thread can make a stuck loop look alive. A signal
+handler writes the rank's stacks after the page. The shared file offset gives their length.
 
-The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a
-debugger is tracing, the number of step times recorded, and 1 once a step has followed an evaluation
-or save. The last 64 step times, in seconds, start at index 16. They are followed by the compute,
-collective and loader time and the number of units of each of the last 32 steps.
+The page is an array of float64:
+
+    0 to 4    the number of marks, the phase, the step, the unit, and the steps since startup
+    5         1 while a debugger is tracing
+    6         the number of step times recorded
+    7         1 once a step has followed an evaluation or save
+    16 to 79  the last 64 step times, in seconds
+    from 80   the *splits* of the last 32 steps: compute, collective and loader time, and units
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A new inventory updates only the entries of its own node, so it costs the same in a job of any size.
 `ClusterTable` reads the index to find the complete snapshots.
+
+A *part* consists of the snapshots of one node's ranks. A node lists its own part (the *original*)
+first, and then its copies of other nodes' parts.
 """
 
 from __future__ import annotations

@@ -54,8 +54,11 @@ class LocalRounds:
         """Return the cut to hold for the current round, or None. `cuts` are sorted newest first.
 
         A generation's first cut is due at once, because it makes older generations' cuts useless.
-        With `is_last`, a cut is due at once too: the job may be killed before the run folder has
-        it.
+
+        Args:
+            is_fit: Tells whether a cut may be written to the disks.
+            is_last: Training has ended. A cut is then due at once too, because the job may be
+                killed before the run folder has it.
         """
         if self.own_state is None:
             return None

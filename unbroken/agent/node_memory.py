@@ -266,6 +266,7 @@ class NodeMemory:
         lock = threading.Lock()
 
         def pace(size_bytes: int) -> None:
+            """Sleep as the copy's rate limit requires. Raises Damaged if the snapshot is gone."""
             nonlocal due_s
             with lock:  # the streams share the rate
                 own_due_s = due_s = due_s + size_bytes / order.bytes_per_s

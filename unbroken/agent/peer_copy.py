@@ -1,8 +1,9 @@
 """Keep each node's part of a snapshot in a second failure domain, so that a lost node is restored
 without reading storage.
 
-Data-parallel replicas count as copies. With DDP or HSDP only the ranks' own state, such as their
-random state, is therefore transferred.
+A node's *part* consists of the snapshots of its ranks. The node that keeps a copy of it is the
+*holder*, and the copied node is the *source*. Data-parallel replicas count as copies. With DDP or
+HSDP only the ranks' own state, such as their random state, is therefore transferred.
 
 A failure domain is a host, or the hosts with the same UNBROKEN_FAILURE_DOMAIN. The coordinator
 assigns the copies with `pair_up` and `divert`, and each node fetches its own with `copy_part`.
@@ -70,7 +71,7 @@ def _pair_up(domains: tuple[str, ...], risks: tuple[int, ...]) -> Mapping[int, i
     # With the nodes sorted by domain, each copies the one opposite it in the ring: four nodes in
     # the domains A, A, B, B form the pairs 0-2 and 1-3.
     source_of = {node: ring[(position + count // 2) % count] for position, node in enumerate(ring)}
-    stride = math.ceil(count / MAX_CANDIDATES)
+    stride = math.ceil(count / MAX_CANDIDATES)  # a large job samples its candidates evenly
     for holder in sorted(ring, key=lambda node: -risks[node]):
         source = source_of[holder]
         if not risks[holder] or not risks[source]:
@@ -90,7 +91,10 @@ def _pair_up(domains: tuple[str, ...], risks: tuple[int, ...]) -> Mapping[int, i
 
 
 def _can_take_over(domains: Sequence[str], source: int, holder: int, other: int) -> bool:
-    """Return True unless `other` would bring the copy of `source` back to its node or domain."""
+    """Return True if `other` may hold the copy of `source` in place of `holder`.
+
+    The copy must not move to `source` itself, nor from another domain into that of `source`.
+    """
     domain = domains[source]
     return other != source and (domains[other] != domain or domains[holder] == domain)
 
@@ -102,8 +106,9 @@ def divert(
 ) -> list[tuple[str, CopyPart]]:
     """Move the copies that avoided nodes would hold to other nodes.
 
-    Each goes to the safest node that can hold it as a second copy. If there is no such node, the
-    order is left as it is.
+    Each goes to the safest node that can hold it besides the copy that it has already. That node
+    gets two orders (`total=2`), and the avoided one an empty order (`total=0`). If there is no such
+    node, the order is left as it is.
 
     Args:
         orders: One order for each node of a snapshot, with its agent, as `pair_up` assigns them.

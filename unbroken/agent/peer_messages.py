@@ -3,6 +3,9 @@
 `Inventory` and `Directive` each carry the sender's whole state, so the newest one is enough. No
 message is sent per step, and none carries tensors: agents read those from each other with
 `snapshot.transfer`.
+
+A *part* of a snapshot is that of one node's ranks. A node's *share* of a checkpoint is what it must
+write: its own shards, and some of the replicated pieces.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
 """Turn memory snapshots into checkpoints, one at a time, in a low-priority thread of the
 coordinator.
 
-The coordinator compares the nodes' replicas, has every node write its share, and commits their
-receipts. A snapshot with NaN is not committed unless `allow_nonfinite` is set.
+1. On several nodes, each reports what its *part* of the snapshot (that of its ranks) holds. If two
+   replicas of a piece differ, they have *diverged*, and the save fails.
+2. A *ticket* divides the pieces among the nodes. Each writes its *share*, and returns a *receipt*.
+3. The coordinator commits the receipts to the log.
+
+A snapshot with NaN is *poisoned*, and is not committed unless `allow_nonfinite` is set.
 """
 
 from __future__ import annotations
@@ -210,7 +214,9 @@ class Persister:
 
 
 def _persist_with_room(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
-    """Like `persist`. If there is no space, delete the run's history and write again."""
+    """Like `persist`. If there is no space, delete the older checkpoints that are kept only while
+    there is room (the *history*), and write again.
+    """
     try:
         return persist(job, folder, writer)
     except OUTAGES as error:

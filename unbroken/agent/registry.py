@@ -5,9 +5,15 @@ For example, the ranks *announce* step 100 as a checkpoint. Once every rank's sn
 they form a cut. `settle` then *holds* the cut, so that no rank overwrites its slots, and gives it
 to the persist thread (*draining*). `drained` records the result, and tells the workers.
 
-A snapshot's *fate* is "committed", "failed", "superseded" (a newer one came first) or "abandoned"
-(a rank left before it had taken its snapshot). A *base* is a snapshot from which a generation has
-resumed.
+- A *memory-only* snapshot is not announced. It is usually written only after a failure.
+- A `Stamp` names a cut. Its *fate* is "committed", "failed", "superseded" (a newer one came first)
+  or "abandoned" (a rank left before it had taken its snapshot).
+- A *base* is a snapshot from which a generation has resumed.
+- A *peer copy* of a node's snapshots is in another node's memory, and outlives that node's loss.
+- An *outage* is a failure of the storage, after which the same write may succeed.
+
+A rank has only two or three slots, and needs one for its next snapshot. Most of the rules here
+decide which cuts may occupy the others: start at `_hold` and `_next`.
 """
 
 from __future__ import annotations
@@ -122,7 +128,7 @@ class SnapshotRegistry:
         """The cut that is held for its peer copies, while newer ones share the last slot."""
         self.newest_checkpoint_step = 0
         """The newest step that the workers have asked to store."""
-        self.has_workers: Callable[[], bool] = bool
+        self.has_workers: Callable[[], bool] = bool  # False until the coordinator sets it
         self._broadcast = tell
         self._folder = folder
         self.persister = Persister(folder, drained)
@@ -139,9 +145,9 @@ class SnapshotRegistry:
         self._fates: dict[Stamp, str] = {}
         self._draining: MemoryCut | None = None
         self._submitted_in = -1  # the generation in which `_draining` was submitted
-        self._forgotten: MemoryCut | None = None
+        self._forgotten: MemoryCut | None = None  # still being written, although its run is gone
         self._retry: _Retry | None = None
-        self._final: Stamp | None = None
+        self._final: Stamp | None = None  # the run's last checkpoint, after `write_final_again`
         self._last_committed: int | None = None
         self._last_milestone: int | None = None
         self._unprotected: Unprotected | None = None
@@ -149,7 +155,7 @@ class SnapshotRegistry:
         self._unprotected_in = -1  # the generation that reported it
         self._has_lost_rank = False
         self._has_closed = False
-        self._restart_ends_s: float | None = None
+        self._restart_ends_s: float | None = None  # until then, a restart postpones writes
         self._unsynced = 0
         self._sync_due_s = math.inf
 
@@ -301,6 +307,8 @@ class SnapshotRegistry:
             )
         self._unsynced += len(records)
         has_followers = bool(self.table.inventories.by_agent)
+        # If this node is lost, the other nodes' snapshots are usable only up to the journal's last
+        # step on disk. So with followers, every line is synced promptly (`succession.py`).
         is_in_folder = not is_object(self._folder.directory)
         if is_in_folder and (has_followers or self._unsynced >= SYNC_LINES):
             self._current.may_have_successor |= has_followers
@@ -403,7 +411,7 @@ class SnapshotRegistry:
         self.settle()
 
     def settle(self, gone: Mapping[int, str] | None = None) -> None:
-        """Update holds, the persist queue and reported outcomes from the slots.
+        """Choose the cuts to hold, report the snapshots that are lost, and begin the next write.
 
         `gone` has ranks that have left, with the reasons.
         """
@@ -478,7 +486,10 @@ class SnapshotRegistry:
         return [(agent, structs.replace(order, keeps_from=oldest)) for agent, order in orders]
 
     def _oldest_needed_copy(self, newest: StepPoint) -> StepPoint:
-        """Return the oldest snapshot whose peer copies must stay while the newest is copied."""
+        """Return the oldest snapshot whose peer copies must stay while the newest is copied.
+
+        That is the last one with finished copies (I15), or an older one that must still be written.
+        """
         older = {stamp: cut for stamp, cut in self._held.items() if cut.point < newest}
         copied = [cut.point for cut in older.values() if not self._needs_copies(cut)]
         unwritten = [
@@ -500,7 +511,7 @@ class SnapshotRegistry:
         )
         # A write that spanned a restart may have failed because a node was lost. It is tried again,
         # since that node's share can be written from its peer copy.
-        is_retried = (
+        has_spanned_restart = (
             self._submitted_in < self.generation
             and self._is_base(_stamp(outcome.cut))
             and not outcome.is_poisoned
@@ -527,7 +538,7 @@ class SnapshotRegistry:
             )
         elif not left_behind and self._is_written_again(outcome):
             self._plan_retry(outcome)
-        elif not left_behind and not is_retried:
+        elif not left_behind and not has_spanned_restart:
             self._set_fate(_stamp(outcome.cut), "failed")
             if outcome.is_poisoned:
                 self.table.drop(outcome.cut)
@@ -602,7 +613,7 @@ class SnapshotRegistry:
         self._broadcast(outcome)
 
     def _review_unprotected(self, step: int, generation: int) -> None:
-        """Update the report after a commit.
+        """After a commit, drop or update the report of `note_unprotected`.
 
         An older snapshot may still have been on its way when a newer one was rejected.
         """
@@ -636,15 +647,16 @@ class SnapshotRegistry:
         return self._is_base(stamp) or "committed" in map(self._fates.get, rivals)
 
     def _hold(self, cuts: Sequence[MemoryCut]) -> None:
-        """Protect the newest cut (for a restart), the cut being persisted, and any cut that must
-        still be persisted.
+        """Protect these of the `cuts`, which are sorted newest first, and release the others:
 
-        The base must reach the disk so that the generation's initial state can be verified later.
-        The previous cut is kept until the newest one can survive the loss of a node (I15).
+        - the cut that is being written, and those that are *owed* to the storage
+        - the newest cut, for a restart, unless `_may_be_overwritten` leaves it unheld
+        - the cuts before that one, back to the first that can survive the loss of a node (I15)
+        - the cut that is being written to the local disks
+        - if a slot is left, one that is *in transit*: held only until its peer copies are finished
         """
         wanted = {_stamp(self._draining): self._draining} if self._draining is not None else {}
-        # The newest cut that was announced as a checkpoint. A later memory-only cut does not
-        # replace it. `owed` has it, and every other cut that must still be written.
+        # The newest announced checkpoint is owed, even if a memory-only cut has followed it.
         next_checkpoint = max(self._announced.intersection(map(_stamp, cuts)), default=None)
         owed = {
             stamp
@@ -655,27 +667,27 @@ class SnapshotRegistry:
         local = self.local.choose(cuts, self._is_for_disks, is_last=is_last)
         writing = [_stamp(cut) for cut in (self._draining, local) if cut is not None]
         has_one_slot_left = len(owed.union(writing)) >= self.table.num_slots - 1
-        newest_found, usable = False, []
+        has_safe_cut, unheld = False, []
         for cut in cuts:
             stamp = _stamp(cut)
             is_owed = stamp in owed
-            if newest_found and not is_owed:
+            if has_safe_cut and not is_owed:
                 continue
             if (
                 not is_owed
                 and cut is not cuts[-1]
                 and self._may_be_overwritten(cut, cuts[0], writing if has_one_slot_left else ())
             ):
-                usable.append(cut)
+                unheld.append(cut)
             elif self._hold_everywhere(cut):
                 wanted[stamp] = cut
-                newest_found = newest_found or stamp in self._fates or not self._needs_copies(cut)
-        self._newest = max([*usable, *wanted.values()], key=_stamp, default=None)
+                has_safe_cut = has_safe_cut or stamp in self._fates or not self._needs_copies(cut)
+        self._newest = max([*unheld, *wanted.values()], key=_stamp, default=None)
         self._only_for_disks = None if local is None or _stamp(local) in wanted else local
         if local is not None and self._hold_everywhere(local):
             wanted[_stamp(local)] = local
             self._order_local_write(local)
-        self.in_transit = self._choose_in_transit(usable, num_held=len(owed.union(writing, wanted)))
+        self.in_transit = self._choose_in_transit(unheld, num_held=len(owed.union(writing, wanted)))
         if self.in_transit is not None and self._hold_everywhere(self.in_transit):
             wanted[_stamp(self.in_transit)] = self.in_transit
         self.table.mark_in_transit(self.in_transit)
@@ -721,11 +733,13 @@ class SnapshotRegistry:
     def _may_be_overwritten(
         self, cut: MemoryCut, newest: MemoryCut, writing: Sequence[Stamp]
     ) -> bool:
-        """Return True for a memory-only cut that must stay unheld, because older cuts may occupy
-        the ranks' other slots. `writing` has those that are being written, if one slot is left.
+        """Return True for a memory-only cut that must stay unheld, so that the ranks keep a slot.
 
-        Holding all would stop memory snapshots while a checkpoint is written, and make a checkpoint
-        wait for a peer copy.
+        For example, step 100 is being written from one of two slots. Holding step 101 too would
+        stop all snapshots until that write ends. Likewise, holding a cut that still lacks its peer
+        copies could make the next checkpoint wait for them.
+
+        `writing` has the cuts that are being written. It is empty if several slots are left.
         """
         stamp = _stamp(cut)
         if self._folder.rules.persists_all or stamp in self._announced or stamp in self._fates:
@@ -774,6 +788,7 @@ class SnapshotRegistry:
     def _must_persist(self, stamp: Stamp) -> bool:
         """Return True if a newer snapshot cannot replace this one.
 
+        A base must reach the disk, so that its generation's initial state can be verified later.
         With `keep_best`, any checkpoint may turn out to be the best.
         """
         keep = self._folder.rules.keep
@@ -791,7 +806,7 @@ class SnapshotRegistry:
         """
         if self._restart_ends_s is None:
             return False
-        if self._has_lost_rank:
+        if self._has_lost_rank:  # the new generation is not open yet
             return stamp not in self._announced and not self._must_persist(stamp)
         return not self._announced and not stamp.milestone
 

@@ -1,4 +1,4 @@
-"""Replicate checkpoints to a second tier in a background thread, newest first.
+"""Copy checkpoints to a second storage tier (`copy_to`) in a background thread, newest first.
 
 Training never waits for it.
 
@@ -68,8 +68,8 @@ class Copier:
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder
         self._turn = threading.Condition()
-        self._woken = self._ending = self._at_once = False
-        self._is_settled = self._is_refused = False
+        self._woken = self._ending = self._at_once = False  # `_at_once`: training has ended
+        self._is_settled = self._is_refused = False  # settled: nothing is left to copy
         self._copy_writer: CopyWriter | None = None
         self._events: deque[EventRecord] = deque(maxlen=MAX_EVENTS)
         self._thread = threading.Thread(target=self._work, name="copies", daemon=True)

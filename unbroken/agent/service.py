@@ -2,8 +2,11 @@
 exit when it is no longer needed.
 
 There is one agent per node and lineage, and it outlives the workers. The agent of rank 0 is the
-`Coordinator`, the others are `Follower`s. Its state is soft: a new agent rebuilds it from the run
-folder and from the workers that connect.
+`Coordinator`, the others are `Follower`s. A new agent rebuilds its state from the run folder and
+from the workers that connect.
+
+Its clients are workers, the launcher and *observers*, such as the health monitor. A *keeper* is a
+process, usually the launcher, that keeps the agent alive even while it is not connected.
 """
 
 from __future__ import annotations
@@ -78,8 +81,9 @@ class NodeAgent(ABC):
         self._place = lock
         # Computing it looks up the run folder, which may be on a file server.
         self._socket_name = os.path.basename(address(folder.directory, folder.lineage, first_rank))
-        self._is_lost = False
+        self._is_lost = False  # the socket's file is gone, and could not be created again
         self._server = Server(listener, self._answer, self._gone)
+        # Since when nobody has needed this agent, and since when it has been told to exit.
         self._lonely_since: float | None = self._clock.monotonic()
         self._ending_since: float | None = None
         self._serve_until_s = 0.0
@@ -222,6 +226,7 @@ class NodeAgent(ABC):
             self._is_lost = True
 
     def _patience_s(self) -> float:
+        """Return how long the event loop may wait for a message."""
         hurry = self._ending_since is not None or self._lonely_since is not None
         return SHORT_TICK_S if hurry else min(TICK_S, self._watchdog.patience_s)
 
@@ -249,6 +254,7 @@ class NodeAgent(ABC):
         if self._ending_since is not None:
             self._server.hear_queued()
         # A follower may yet be asked for its share of a checkpoint.
+        # Only a coordinator whose launcher waits for its exit therefore skips LINGER_S.
         lingers = self._first_rank > 0 or not self._is_awaited
         self._is_leaving = self._ending_since is not None or not lingers or now - since >= LINGER_S
         if self._is_persisting():
@@ -259,6 +265,7 @@ class NodeAgent(ABC):
             self._serve_until_s if self._ending_since is not None else since + COPY_TIMEOUT_S
         ):
             return False
+        # `retire` closes the socket, unless a new client has just connected.
         if self._server.retire() or self._ending_since is not None:
             return True
         self._lonely_since = now
@@ -420,6 +427,7 @@ class NodeAgent(ABC):
             self._worker_left(client.rank, message.text)
 
     def _dismiss(self, client: Client, message: m.Dismiss) -> None:
+        """Serve a launcher whose node has other ranks or none. With `is_final`, it is exiting."""
         if message.is_final:
             self._await_exit(client, message)
             return

@@ -1,5 +1,12 @@
 """The coordinator's side of startup: plan the restore, plan again if a source is damaged, and fetch
 from `copy_to` if needed.
+
+    Begin    rank 0 asks which step to load, and gets a `Plan`
+    Replan   that plan was *provisional*: all nodes have joined now, and may have a later step
+    Bad      a rank could not restore the planned step, so rank 0 asks for another
+
+`RunFolder` chooses the step. This module first gathers the candidates, which may mean waiting for a
+write, downloading from `copy_to` (the run's second storage), or asking the other nodes.
 """
 
 from __future__ import annotations
@@ -173,7 +180,7 @@ class StartHandler:
             last_applied=self._registry.last_applied,
         )
         self._registry.witnessed |= message.restart_count == 0
-        clock = self._registry.table.clock()
+        clock = self._registry.table.clock()  # the step of each rank's newest snapshot
         if (
             message.at_most is None
             and any(entry.step > plan.step for entry in clock)
@@ -187,7 +194,7 @@ class StartHandler:
                     "A later snapshot cannot be used, because some ranks' parts are missing.",
                 ),
             )
-        is_successor = (
+        is_new_coordinator = (
             self._registry.last_applied is None and bool(self._followers) and message.from_peers
         )
         is_behind = plan.source != "memory" and plan.last_step > plan.step
@@ -197,10 +204,11 @@ class StartHandler:
             self._local.offer(self.search)
         # The plan is provisional if the local disks, or for a new coordinator the followers'
         # memory, may have a later step. Rank 0 then sends `Replan` once all followers have joined.
-        may_catch_up = self.search is not None or (is_successor and plan.source == "disk")
+        may_catch_up = self.search is not None or (is_new_coordinator and plan.source == "disk")
         client.send(structs.replace(self._located(plan), is_provisional=is_behind and may_catch_up))
 
     def _located(self, plan: Plan) -> Plan:
+        """Add to a plan whether a node has found its snapshot on the local disk."""
         choice = self._folder.planned()
         snapshot = None if choice is None or choice.cut is None else SnapshotId.of(choice.cut)
         is_local = any(snapshot in state.offered for state in self._registry.local.states())

@@ -1,7 +1,8 @@
 """Watch this node's ranks for hangs.
 
-When they are late, sample them. When the job hangs, collect their stacks, report it and end the
-workers.
+The ranks are *late* when none has sent a heartbeat for a while (`late_after`). The watchdog then
+samples their stacks and their use of the CPU. If the job hangs, it *sounds* the alarm: it collects
+the stacks, reports the hang and ends the workers.
 
 The watchdog runs in the agent, which sees all ranks of the node and outlives them. Each node
 reports its `Stall`, the coordinator's `HangJudge` decides, and the node of the rank that it names
@@ -191,10 +192,11 @@ class Watchdog:
             self._sounding = None
 
     def _look(self) -> None:
+        """While the ranks are late, one check asks for samples, and the next one examines them."""
         now_s = self._clock.monotonic()
         if self._sounding is not None:
             if now_s >= self._resume_s:
-                self._resume_s = now_s + next(self._sounding, -1.0)
+                self._resume_s = now_s + next(self._sounding, -1.0)  # -1 when it has ended
                 self._sounding = None if self._resume_s < now_s else self._sounding
             return
         interval_s = self.patience_s
@@ -264,6 +266,7 @@ class Watchdog:
         if frozen:
             _send(signal.SIGCONT, *(one.pid for one in frozen))
             yield from self._until_written(frozen)
+        # Drop the alarm if a rank has left, or has made progress after all.
         if ranks != self._watched:
             return
         if not frozen and any(one.page.read().marks != marks[rank] for rank, one in ranks.items()):

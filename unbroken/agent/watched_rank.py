@@ -1,5 +1,9 @@
 """The watchdog's view of one rank: its heartbeat, its use of the CPU, and the samples that it sends
 when it is late.
+
+A rank is *late* when its node has had no heartbeat for a while. A *sample* has the stack and the
+collectives of its main thread. Two samples, and the CPU time between them, tell whether the rank
+works, waits for its peers or is stuck. A *pause* is an evaluation or a save.
 """
 
 from __future__ import annotations
@@ -133,6 +137,8 @@ class WatchedRank:
         self.reading = self.page.read()
         self.idle_s += since_s
         if self.reading.marks != before.marks:
+            # A gap between heartbeats has ended. `hang.py` derives limits from the longest ones,
+            # and has a separate limit for the first steps, which compile and fill caches.
             if before.phase != Phase.OUTSIDE and (before.steps >= FIRST_STEPS or self._is_pausing):
                 self._longest_gap_s = max(self._longest_gap_s, self.idle_s)
             elif before.phase != Phase.OUTSIDE:

@@ -2,6 +2,9 @@
 
 For example, rank 3 of a DDP job has died. Ranks 0 to 2 write their own snapshots. One of them also
 writes rank 3's, from its own weights and rank 3's step record. `NodeRescue` calls `assign`.
+
+Two ranks are replicas if their step records have the same `likeness`, which sums up their large
+state. A `refusal` says why a rank's state cannot be rescued.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ def assign(
         if held.point == point and rank in records
     }
     left_out = {}
+    # Donors come first, so that their own snapshots count when the others are shared out.
     for rank in sorted(needed, key=lambda rank: (rank not in donors, rank)):
         record = records.get(rank)
         if rank in donors:

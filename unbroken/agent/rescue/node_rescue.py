@@ -5,8 +5,12 @@ ends a hung job, and when a failing rank or the launcher asks for one. Each node
 
 1. The newest step record names the boundary.
 2. The live ranks hold their optimizers back, and check that they still have that boundary's state.
-3. Each writes its own snapshot, and those of the absent ranks of which it is a replica.
+3. Each is a *donor*: it writes its own snapshot, and those of absent ranks whose replica it is.
 4. They say what they have computed of the interrupted step. The restart is compared with that.
+
+On several nodes, those with the same state form a ring (`guardian.py`). This node keeps the step
+records of its *ward*, and stands in for the ward's ranks that have no donor there. This node's
+*guardian* does the same for it. The `Guardian` object serves both directions.
 
 The results are ordinary slots. They are restored only if all nodes have written the same step (I5),
 so the nodes need not agree on anything. A rescue does not harm a job that goes on, and never
@@ -87,15 +91,15 @@ class NodeRescue:
         self._generation = -1
         self._ranks: tuple[int, ...] = ()
         self._files: dict[int, RecordFile] = {}
-        self._rescuers: dict[int, Client] = {}
+        self._rescuers: dict[int, Client] = {}  # the connection of each live rank's rescue thread
         self._replies: dict[int, Held | Given] = {}
         self._recalled: dict[int, Recalled] = {}
         self._guardian: Guardian | None = None
         self._running: Iterator[None] | None = None
         self._waiting: list[Client] = []
         self._tried = _NOTHING
-        self._left_out: Sequence[int] | None = ()
-        self._gone: tuple[int, ...] = ()
+        self._left_out: Sequence[int] | None = ()  # the ranks without a donor; None until known
+        self._gone: tuple[int, ...] = ()  # the ranks that the launcher has reported as dead
         self.answers: dict[type[Struct], Callable[[Client, Any], None]] = {
             Enlist: self._enlist,
             Pair: self._pair,
@@ -226,6 +230,8 @@ class NodeRescue:
         needed = self._lacking(self._ranks, point)
         donors, left_out = assign(point, needed, self._read(files), held)
 
+        # Leave the ranks without a donor to the guardian, add those that the ward leaves to this
+        # node, and assign again.
         self._left_out = for_guardian = [] if guardian is None else list(left_out)
         if guardian is not None and question is not None:
             yield from self._until_answered(guardian, question, began_s)
@@ -411,6 +417,7 @@ class NodeRescue:
                 self._recalled[rank] = message
 
     def _borrow(self, client: Client, message: Borrow) -> None:
+        """Give a donor the slots into which it writes the snapshot of `message.rank`."""
         self._rank_of(client)
         if self._running is None:
             raise UnbrokenError("the rescue is over")
