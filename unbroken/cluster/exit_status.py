@@ -1,4 +1,9 @@
-"""Choose the exit code of `unbroken run`, as a pure function of how the launch has ended."""
+"""Choose the exit code of `unbroken run`, as a pure function of how the launch has ended.
+
+With `--attach DIR -- bash job.sh`, there are two results: the training's and the script's. The
+training's comes from the leader. If the script has started a launcher of its own, it comes from
+that *inner* launcher, and is called *delegated*.
+"""
 
 from __future__ import annotations
 

@@ -96,10 +96,10 @@ class Node:
         Returns None if the tasks of a Slurm step turn out to be one job, and must start again.
         """
         around = self._around
-        is_replaced = False
+        is_one_job = False
         try:
             self._train()
-            is_replaced = self._job is None
+            is_one_job = self._job is None
         except Interrupted as error:
             self._launcher.end_signal = error.signal
         finally:
@@ -114,7 +114,7 @@ class Node:
                 around.bulletin.close(self._launcher.stopped_by(self._job))
             if around.budget is not None:
                 around.budget.close(is_stopped=bool(self._over_budget()))
-        if is_replaced:
+        if is_one_job:
             return None
         status = exit_status(self._end_facts(left_out))
         others = self._inner_outcomes()
@@ -250,7 +250,10 @@ class Node:
         return f"the budget is spent, and the job is not finished ({REMEDY.lower()})"
 
     def _close_attached(self) -> str:
-        """Close the attached command's service. Returns why an exit with 0 is no success, or ""."""
+        """Close the attached command's service. Returns why an exit with 0 is no success, or "".
+
+        For example, the script may have skipped an unfinished training because its output exists.
+        """
         if self._attached is None:
             return ""
         pool, job = self._pool, self._job

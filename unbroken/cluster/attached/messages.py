@@ -1,4 +1,8 @@
-"""Record in the `State` what a process has said. These pure functions decide nothing."""
+"""Record in the `State` what a process of an attached command has said.
+
+For example, `Joined` makes its sender a *member*: a process that trains or launches ranks. The
+terms are those of `state.py`. These functions are pure, and leave the decisions to `rules.py`.
+"""
 
 from __future__ import annotations
 

@@ -12,6 +12,16 @@ fail as they would without us:
 | a launcher inside the command, by itself            | the launch ends as that one has reported |
 
 The leader's restart policy still decides whether a failure is worth another round.
+
+Take `bash job.sh`, which runs `train.py`. The terms, which `state.py` defines in full, are:
+
+- `train.py` is a *program*. The shell waits for its *placeholder*, a process of ours, by whose pid
+  the program is known. The placeholder is *held* while its program waits for a restart.
+- A *member* is a process that trains or launches ranks. A *tool* is a program that shows no sign
+  of training. An exit is *wanted* if the program's parent has sent it the signal.
+- `job.sh` is a *script*, because it does not train in its own process. It *lingers* if it has
+  exited, but may have left a training in the background.
+- A run is *awaited* if an earlier round has left it unfinished, until a restart opens it again.
 """
 
 from __future__ import annotations
@@ -165,7 +175,7 @@ def _is_restarted(state: State, exited: ev.ProgramExited) -> bool:
         return True
     if "launcher" in roles and command.outcomes and code >= 0:
         return False  # the inner launcher has made its own restarts
-    if roles and state.pause:
+    if roles and state.pause:  # it has ended for a planned restart
         return True
     if exited.is_wanted:
         return False
@@ -176,7 +186,7 @@ def _is_restarted(state: State, exited: ev.ProgramExited) -> bool:
 
     # A program that starts ranks passes on the code of a killed rank, or of one that it then ended.
     has_lost_rank = program.has_ranks and code > 128
-    if roles:
+    if roles:  # it has members. Outside a training, an exit code alone does not restart it
         return code < 0 or has_lost_rank or is_training or exited.has_error
     living = (command.members[pid] for pid in command.living_members)
     is_helper = any(member.placeholder == program.parent for member in living)
@@ -260,6 +270,7 @@ def _may_linger(state: State) -> bool:
 
 
 def _command_ended(state: State) -> Step:
+    """End the round with the command's exit. That is *final* if the script is not run again."""
     state = with_command(state, stage=Stage.EXITED)
     command, code = state.command, state.command.code
     if state.is_stopping or command.held or command.end is not None:
@@ -280,9 +291,10 @@ def _has_finished(state: State) -> bool:
 
 
 def _has_ended_in_preparation(state: State) -> bool:
-    """Whether a second start could take what the first has left half made for complete data.
+    """Whether a script has ended while it may have been preparing data.
 
-    A stop signal is left to the launcher, which stops the job.
+    It is then not run again, because it could take its half-written files for complete ones. A stop
+    signal is left to the launcher, which stops the job.
     """
     command = state.command
     if state.has_run or state.runs.awaited or command.code in _STOP_CODES:
@@ -325,6 +337,12 @@ def _to_signal(state: State) -> list[int]:
 
 
 def _verdict(state: State) -> Verdict | None:
+    """Return what the round's end means, or None while the round goes on.
+
+    - `failure`: the restart policy judges this code, and may start another round.
+    - `script_code`: nothing starts again, and the launch reports this code.
+    - `is_delegated`: a launcher inside the command has made the restarts, so its report counts.
+    """
     command, end = state.command, state.command.end
     if end is None:
         return None
@@ -335,7 +353,7 @@ def _verdict(state: State) -> Verdict | None:
     if state.stop is Stop.GRACE and _is_wrapper(command) and code != -signal.SIGKILL:
         code = failure = 0  # the signal has ended the wrapper, and the members leave in time
 
-    has_died = bool(command.sockets)
+    has_died = bool(command.sockets)  # an inner launcher has not reported its end
     is_aborted = command.stage is Stage.KILLED and not state.is_stopping
     is_own_end = bool(state.given_up or is_aborted) and not has_died
     if is_own_end or not command.has_launcher:
@@ -347,6 +365,7 @@ def _verdict(state: State) -> Verdict | None:
 
 
 def _is_wrapper(command: Command) -> bool:
+    """Whether the members are other processes than the command's own, as below a shell or Ray."""
     return command.has_driver or (bool(command.members) and command.pid not in command.members)
 
 
@@ -406,6 +425,7 @@ def _end_waiting(command: Command) -> list[Action]:
 
 
 def _continue_command(state: State) -> Step:
+    """Begin a round in the waiting command: restart each held program, or pass its exit code on."""
     command = state.command
     actions: list[Action] = [ev.ForgetError()]
     state = with_command(state, round=Round.RUNNING, end=None)

@@ -59,6 +59,7 @@ def restore_runs(attachment: Attachment, clock: Clock, say: Callable[[str], None
         copy_to = attachment.copy_of(number, attachment.copy_to) or ""
         if not _holds_run(copy_to):
             return
+        # The run continues on its newest branch (its *head*), unless the user names a lineage.
         heads = read_heads(directory, copy_to) or Heads()
         lineage = early_option("run", "lineage") or paths.MAIN
         head = (

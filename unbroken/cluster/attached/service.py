@@ -4,6 +4,15 @@ They ask about two things (`worker/attached_link.py`). A training asks for its *
 selects its run folder: `x`, `x-2` and so on. A restart repeats the script's set-up, which may
 delete or overwrite results, so it asks to have the job's files backed up, and then *settled*:
 compared with the backup, and repaired (`worker/job_files/keeper.py`).
+
+For example, `train.py` fails at step 500, and its set-up empties `log.csv`. Its restart sends:
+
+    Repeating   the set-up is about to run again, so the job's files are backed up
+    RunOpened   it has opened its unfinished run
+    Resumed     it is at step 500 again, so the files are settled: `log.csv` gets its rows back
+
+A run's *note* (`RunNote`) is stored, so that a later launch can tell which training it belongs to.
+A *preparation* is a program that runs before a training, and may write its data.
 """
 
 from __future__ import annotations
@@ -145,7 +154,7 @@ class AttachedCommand:
     def _end_failed_set_up(self) -> None:
         """Drop the backup during an outage, so that a person can free space by deleting files."""
         with self._mutex:
-            is_due = self._is_waiting and "_keeper" in vars(self)
+            is_due = self._is_waiting and "_keeper" in vars(self)  # do not create the keeper
             self._is_waiting = False
             if is_due and not self._is_job_running():
                 try:
@@ -348,7 +357,10 @@ class AttachedCommand:
             self._keeper.back_up(self._files_of(idle), self._open_files(), is_strict=is_strict)
 
     def _opened(self, pid: int, request: messages.RunOpened) -> Answer:
-        """Note that a run is open. If its training had finished, restore the training's outputs."""
+        """Note that a run is open. If no earlier start has got this far, settle the files now.
+
+        If its training had finished in an earlier start, restore the outputs of that training.
+        """
         keeper = self._keeper
         number = request.number
         self._live.pop(number, None)
@@ -407,8 +419,9 @@ class AttachedCommand:
         )
         self._awaited.pop(request.number, None)
         self._keeper.settle(comparison)
-        beside = set(self._awaited.values()) - {request.placeholder}
-        if any(map(is_alive, beside)):
+        # Another program that is still repeating its set-up needs a new backup.
+        others = set(self._awaited.values()) - {request.placeholder}
+        if any(map(is_alive, others)):
             self._keep()
         return Answer(joined=comparison.joined)
 

@@ -1,4 +1,9 @@
-"""The command line of `unbroken run`: torchrun's flags, our own, and the launcher settings."""
+"""The command line of `unbroken run`: torchrun's flags, our own, and the launcher settings.
+
+Start at `parse`. A flag is *typed* if it is on the command line, and *given* also if one of
+torchrun's PET_* variables sets it. `is_command` means that the program is attached as one process,
+as in `--attach DIR -- bash job.sh`. Otherwise this launcher starts the script's ranks.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +113,7 @@ class UsageError(ValueError):
 
 
 def parser() -> ArgumentParser:
-    """torchrun's own parser with our defaults, and --json."""
+    """Return torchrun's parser, with our flags and defaults. This imports torch."""
     return _with_own_flags(distributed().run.get_args_parser())
 
 
@@ -586,6 +591,7 @@ def _survivors(
         )
     chosen = settings["survivors"]
     has_count = _has_hot_standbys(settings) and settings["standby"].value != "hot"
+    # `--standby N` keeps standbys that replace single workers, so it makes "stay" the default.
     return (
         "stay"
         if policy.continues or (has_count and chosen.origin == "default")

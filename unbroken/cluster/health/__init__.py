@@ -7,8 +7,8 @@ requests to the leader. Nothing in training waits for any of them (I17).
 A *drain* moves a running job off a node without losing a step, as after `unbroken drain`, a
 preemption notice or a hardware fault:
 
-1. `Membership` names the spare that will take over. `cluster/launcher/spare.py` starts a hot
-   standby there for each worker, while training continues.
+1. The leader plans the round without that node (`cluster/leader/resizing.py`). Every node of that
+   round starts a hot standby for each worker, while training continues.
 2. When they are ready, or the time is up, all workers commit their step and exit.
    `worker/restarting.py` keeps that exit short.
 3. The next round starts like a recovery. The drained launcher releases its agent, which exits.

@@ -86,8 +86,7 @@ class Drainer:
         self._renewed_s = self._polled_s = -math.inf
         self._glanced_s = -math.inf
         self._quiet: tuple[Placement, Path, object] | None = None
-        """What the last tick has seen, or None if it left work to do. `_is_due` compares with it.
-        """
+        """The placement, folder and requests of the last tick, or None if it left work to do."""
 
     def run(
         self, placement: Callable[[], Placement | None], closing: threading.Event, delay_s: float
@@ -105,7 +104,7 @@ class Drainer:
 
     def _is_due(self, placement: Placement) -> bool:
         """Return True if a full `tick` is needed: once per interval, and when the placement, the
-        preemption notice or the requests have changed.
+        preemption notice or the requests have changed. A *glance* reads only the requests.
         """
         if self._quiet is None or self._quiet[0] != placement:
             return True
@@ -127,6 +126,7 @@ class Drainer:
         """Act on the requests. Raises OSError if the shared directory cannot be written."""
         known = self._notice
         self._read_notice()
+        # A very large job reads the folder less often, unless the preemption notice has changed.
         gap_s = placement.num_nodes / POLLS_PER_S
         if (
             gap_s > POLL_S
@@ -207,6 +207,7 @@ class Drainer:
         self._notice = text
 
     def _enrol(self, base: Path, entry: Launcher, now_s: float) -> None:
+        """Write this launcher's entry in the roster, if it has changed or must be renewed."""
         if self._entry is not None and self._entry[0] != base:
             self._withdraw()
         if (base, entry) != self._entry or abs(now_s - self._renewed_s) >= drains.RENEW_S:

@@ -1,5 +1,10 @@
 """The health monitor of one node: it samples the hardware and the ranks, probes the links to its
 neighbours and records telemetry. It writes a report to the shared folder, for node 0's `Reviewer`.
+
+A `Placement` is the node's position in the job. A *finding* is one problem, such as an ECC error,
+and a node's *verdict* sums its findings up. The *baseline* is the reviewer's answer: the speed of a
+good link, and the nodes to avoid. From it and its probes, the monitor writes the *routes*, which
+tell the agent how to send snapshots to other nodes.
 """
 
 from __future__ import annotations
@@ -193,7 +198,7 @@ class NodeMonitor:
         self._reviewed_s: float = -math.inf
         self._announced: set[tuple[str, str, str]] | None = None
         self._baseline: Baseline = Baseline()
-        self._source: int | None = None
+        self._source: int | None = None  # the index of the node whose snapshots this one copies
         self._sampled_s: float = -math.inf
         self._fresh_since_s: float = math.inf
 
@@ -207,7 +212,7 @@ class NodeMonitor:
             str_keys=True,
         )
         if status is not None and (rank := status.facts.get("copies_from")) is not None:
-            # The node whose snapshots this one has copied last. The link to it is probed too.
+            # The link to that node is probed too.
             self._source = rank // len(self._placement.ranks)
         self._report = replace(
             self._report, rank_times=rank_times, links=self._prober.links if self._prober else []

@@ -1,8 +1,11 @@
 """The part of node 0's health monitor that turns all nodes' reports into *verdicts*, such as
 healthy, suspect or failing. On a new risk it warns, notifies and requests a snapshot.
 
-It also requests the drain of a failing node if a spare waits. The user may opt in to more drains,
-and to cordons in the scheduler.
+If a spare waits, it also requests the *drain* of a failing node, which moves the job off it. With
+`migrate=True`, a failing node is drained even without a spare, and a suspect one with a spare. With
+False, none is. The option `cordon` has the scheduler keep new jobs off the node.
+
+A node whose fault has passed is on *probation* for a while, before it counts as healthy again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Tell the user, the journal and the job's views what has happened between two rounds."""
+"""Tell the user, the journal and the job's views what has happened between two rounds.
+
+The *views* are `unbroken status` and the dashboard. They read the `Board`, a small record in the
+run folder that says, for example, that the job waits for node 3. The leader names the one launcher
+that stores it, the *reporter*.
+"""
 
 from __future__ import annotations
 
@@ -87,6 +92,7 @@ class Announcer:
                 self._say(f"WARNING: {part.notice} {part.advice}")
         if is_training:
             self._over = job.waiting
+        # The board shows one wait. A silent node comes first, then idle workers, then absent nodes.
         waiting = job.absence or (None if job.waiting == self._over else job.waiting)
         if job.standstill is not None and job.phase == "running":
             waiting = job.standstill.waiting

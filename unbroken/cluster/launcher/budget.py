@@ -275,7 +275,10 @@ class BudgetWatch:
             self._has_read = self._has_warned = True
 
     def _earlier(self, stored: Spending) -> Spending:
-        """Apply this launch's budget, and add the launches that had none, or were killed."""
+        """Apply this launch's budget to the stored count, and add the hours that it lacks.
+
+        Those are of earlier launches that had no budget or were killed. The journals have them.
+        """
         hours = stored.hours
         # A recent count is that of a launcher which may still be running, and adds the rest itself.
         if self._launched_s - stored.time_s > 3 * SAVE_INTERVAL_S:

@@ -1,5 +1,14 @@
 """Describe how this node's workers failed, from their exit codes, their error files and the agent's
 view of the run.
+
+`Evidence.failure` begins with the rank that `root_cause.py` chooses, and then refines the result:
+
+1. A worker may only be the parent of the failed rank, whose report is *adopted* (`rank_ends.py`).
+2. `explain` adds the kind of error, or the watchdog's diagnosis of a hang.
+3. A rank that has exited early with 0, or a lost mount, may be the real cause.
+4. The workers may have said more over the launcher's socket, such as that a device is corrupt.
+
+The agent outlives the workers, so its `Progress` may still be that of earlier ones (`_is_new`).
 """
 
 from __future__ import annotations
@@ -78,7 +87,7 @@ class Evidence:
         return self._is_new(progress) and (progress.applied or 0) > (progress.base or 0)
 
     def is_wedged(self, now_s: float) -> bool:
-        """Return True if the hang watchdog ended the workers at least WEDGED_S ago.
+        """Return True if the workers still exist WEDGED_S after the hang watchdog has ended them.
 
         Call while no worker has exited. Workers that wait for a file server do not count, and an
         inner launcher judges its own workers.
@@ -275,8 +284,10 @@ class Evidence:
         # The other ranks of a restore raise an error that quotes the first one.
         text = f"{failure.error}\n{failure.message}"
         report = next((one for one in attempt.suspected if one.text in text), None)
-        is_waived = report is not None and report.suspect.may_step_down
-        kinds = ("script", "data", "refused") if is_waived else ("script", "data")
+        # A `suspect` is the part of unbroken that may have caused the error. A refusal is put down
+        # to it only if a restart may leave that part out.
+        may_step_down = report is not None and report.suspect.may_step_down
+        kinds = ("script", "data", "refused") if may_step_down else ("script", "data")
         if report is not None and failure.kind in kinds:
             step = report.step or failure.step
             return replace(failure, step=step, suspect=report.suspect, way_out=report.way_out)

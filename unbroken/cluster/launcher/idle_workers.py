@@ -1,5 +1,8 @@
 """Watch this node's workers outside their training loop, and end them when the leader finds that
 the whole job stands still.
+
+Outside the loop, a worker's *stage* is "start" (the set-up), "finish" (the code after the loop) or
+"exit". This node only reports that its workers are idle. `leader/standstills.py` has the limits.
 """
 
 from __future__ import annotations

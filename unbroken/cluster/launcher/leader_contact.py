@@ -85,8 +85,8 @@ class LeaderContact:
         Each failure is added once, also the one that ends the job.
         """
         node = self._meeting.node
-        # The failure that has brought a spare into the job was that of the node that had its ranks
-        # (I20).
+        # A spare that has had no round (`node.round < 0`) leaves the failure out. It has happened
+        # on the node that had these ranks before, and must not count against this one (I20).
         known = (*self.history[-1:], self._rounds.job.failure)
         if job.failure is not None and job.failure not in known and node.round >= 0:
             is_first = all(earlier.kind != job.failure.kind for earlier in self.history)

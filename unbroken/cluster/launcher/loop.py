@@ -2,10 +2,18 @@
 
 It runs its workers round by round, reports how they ended, and does what the leader decides.
 
-A single node is a job of one, whose leader is called in process. When the kernel reports a worker's
-death, the other workers and their descendants get SIGKILL. They hold nothing that is needed,
-because the node agent owns the memory snapshots. The next workers start as soon as the devices are
-free, which on CPUs and one node is about 50 ms after detection.
+Each turn of the loop calls `step`, which finds the node in one of three states:
+
+    no workers    `_await_round` starts them when the leader begins a round
+    running       `_may_keep_running` watches them, and obeys the leader
+    releasing     they are killed, and `_must_wait_for` waits until their devices are free
+
+When a worker dies, the agent first rescues the last step from the others. They and their
+descendants then get SIGKILL. The agent owns the memory snapshots, so those survive. On CPUs and one
+node, the next workers start about 50 ms after detection.
+
+`meeting` is the connection to the leader, which a single node calls in process. To *pause* is to
+let the workers commit their step and exit, for a planned restart.
 """
 
 from __future__ import annotations
@@ -98,7 +106,7 @@ class Launcher:
         self._release: Release | None = None
         self._detected_s: float | None = None
         self._pause_until_s = math.inf
-        self._leads_until_s = math.inf
+        self._leads_until_s = math.inf  # finite while `_must_lead_stop` is undecided
 
         meeting.publish(
             stays=self._keeps_survivors,
@@ -495,7 +503,11 @@ class Launcher:
     def _hear_all(self) -> None:
         """Give the other ranks time to report their errors before they are killed.
 
-        If all ranks have the same error, no device or node is to blame for it.
+        This delays the restart, so it is done only where their errors change the decision:
+
+        - The failure has come again, and ranks could be moved. If all ranks have the same error, no
+          device or node is to blame.
+        - All errors so far are mistakes in the program. If all ranks have one, no restart helps.
         """
         pool, deadline_s = self._pool, self._now() + LAST_WORDS_S
         is_repeat = (

@@ -4,6 +4,9 @@ A worker may only be the parent of the ranks, as with `torch.multiprocessing.spa
 blocked in its clean-up. Each rank therefore reports its *end*, an exception or an exit, to the
 launcher (`worker/rank_errors.py`). `Evidence.failure` has that report written to the worker's
 error file, so that every reader of the file sees it.
+
+An end is *hearsay* if it probably follows from another rank's failure, as a lost connection does.
+It is *fatal* if no handler is going to recover from it.
 """
 
 from __future__ import annotations
@@ -42,7 +45,11 @@ def adopt_rank_ends(pool: WorkerPool, hang: Late | None) -> dict[int, RankEnd]:
 
 
 def exit_codes(causes: Mapping[int, int], adopted: Mapping[int, RankEnd]) -> dict[int, int]:
-    """Return the exit codes that the workers would have had as those ranks, by local rank."""
+    """Return the exit code of each adopted end that is no hearsay, by local rank.
+
+    `causes` has the workers' own codes, which stand in if the rank's is not known. But if the rank
+    has raised and its worker was then killed, the code is 1, as for any exception.
+    """
     codes = {}
     for local, end in adopted.items():
         if end.is_hearsay:

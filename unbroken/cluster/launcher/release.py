@@ -52,7 +52,10 @@ class Release:
         return not held
 
     def _give_up(self, held: str) -> None:
-        """Memory without a process may be another program's, so it blames nothing."""
+        """End the wait. A worker that cannot be killed marks the node as broken.
+
+        Occupied memory alone does not, because it may be another program's.
+        """
         self._say(f"after {self._limit_s:.0f} s, {held}")
         failure = self.failure
         if self._leftovers.processes() and failure.kind != "storage":

@@ -143,6 +143,8 @@ def explain(
     if was_oom_kill and has_lost_process:
         error = f"{failure.error}: the kernel's OOM killer has ended it"
         return replace(failure, kind="host_memory", error=error, summary="", broken="")
+    # After a collective's timeout, the cause is the *late* rank for which this one has waited. An
+    # abort after a long stall counts as such a timeout.
     late = progress.late
     if failure.kind == "timeout":
         late = late or _late_by_files(error_files)
@@ -187,8 +189,8 @@ def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
     """Return the rank whose failure explains the others, and a description of that failure.
 
     `failed` maps global ranks to their exit code and error file. A rank's own failure explains the
-    errors of ranks that lost their connection to it, or repeat its error. Among own failures, a
-    signal wins, and then the earliest.
+    errors of ranks that lost their connection to it, or repeat (*relay*) its error. Among own
+    failures, a signal wins, then an error that proves broken hardware, and then the earliest.
     """
     ranked = []
     for rank, (code, path) in failed.items():

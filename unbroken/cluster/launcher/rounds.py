@@ -1,4 +1,8 @@
-"""Give this node's workers what a round needs: their ranks, devices and store."""
+"""Give this node's workers what a round needs: their ranks, devices and store.
+
+A *round* is one start of the workers, which the leader orders. Its *store* is the `TCPStore` at
+which they form their process group. `meeting` is the connection to the leader.
+"""
 
 from __future__ import annotations
 

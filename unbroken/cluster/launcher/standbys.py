@@ -117,6 +117,12 @@ class StandbyKeeper:
         self._meeting.publish(standbys={}, wants_standbys=False)
 
     def _follow_plan(self, job: JobState, *, may_start: bool, wants_groups: bool) -> None:
+        """Start and end this node's parts as the leader's groups require, and publish them.
+
+        Args:
+            may_start: Standbys may be started on this node now.
+            wants_groups: Offer the leader room for one more group, if the memory allows it.
+        """
         standbys, launcher = self._standbys, self._meeting.node.id
         if standbys and standbys.must_fit and available_memory_bytes() < self._min_free_bytes:
             standbys.give_way()

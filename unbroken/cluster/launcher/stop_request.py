@@ -68,8 +68,8 @@ class StopRequest:
     def look(self, meeting: Meeting) -> None:
         """Stop as after SIGTERM if the budget is spent or a person has asked for that.
 
-        The leader finds out, and tells the other nodes. An inner launcher does that in place of its
-        supervisor, and tells it.
+        The leader finds out, and tells the other nodes. If an attached command has started an
+        *inner* launcher, that one leads. It tells the launcher around it, its *supervisor*.
         """
         links = self._pool.links
         job = meeting.peek() or JobState()
@@ -143,6 +143,7 @@ class StopRequest:
         if self._pool.links.state.has_ranks:
             failed = {code for code in failed if code < 0}
         asked = [sig for sig in stop_signals() if failed & {-sig, 128 + sig}]
+        # If another signal has killed some worker, this is a failure, and no request to stop.
         if asked and not any(code < 0 and -code not in asked for code in failed):
             ranks = [
                 self._pool.assignment.ranks[local]

@@ -96,6 +96,14 @@ class TaskVote:
             board.close(self._clock.monotonic() + TASK_TIMEOUT_S)
 
     def _decide(self, board: TaskBoard) -> str:
+        """Return _TOGETHER or _APART. The first two tasks that open a run post, in this order:
+
+        1. "opened": each names its run.
+        2. "proof": the second has made a file near the run folder.
+        3. "shared": the first sees that file, so both mean the same folder.
+
+        The second then refuses the run to its workers, and waits for what the script does.
+        """
         if self._step.is_first:
             board.post("command", self._command)
         run, has_proof = "", False
@@ -108,9 +116,7 @@ class TaskVote:
                     run = os.fsdecode(self._wanted[0])
                     board.post("opened", text_digest(run))
                 first_two = [task for task, _ in board["opened"].first]
-                # 1 or 2 if this task was the first or the second to open a run, else 0. The second
-                # makes a file near the run folder, and is refused once the first has seen that
-                # file.
+                # 1 or 2 if this task was the first or the second to open a run, else 0.
                 turn = first_two.index(self._step.task) + 1 if self._step.task in first_two else 0
                 if turn == 2 and board["opened"].value != text_digest(run):
                     return board.propose(_APART)

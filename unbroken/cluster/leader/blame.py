@@ -92,8 +92,15 @@ def _located(
 
 
 def _precedence(failure: Failure) -> tuple[int, ...]:
-    """Order failures from different nodes, whose clocks cannot be compared: the likeliest root
-    cause first.
+    """Sort the likeliest root cause first. Times are of no use, because the nodes' clocks differ.
+
+    In order of weight, prefer an error that:
+
+    1. is the rank's own. A timeout or a lost connection is *hearsay* of another rank's failure.
+    2. does not only repeat (*relay*) the error of another rank.
+    3. proves a device or node to be broken.
+    4. is a signal, a hang or a refusal.
+    5. names a part of unbroken as its `suspect`.
     """
     is_certain = any(
         code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for _, code in failure.codes

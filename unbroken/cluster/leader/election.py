@@ -39,7 +39,7 @@ class Election:
         self._candidate = candidate
         self._timeouts = timeouts
         self._version = -1
-        self._written: int | None = None
+        self._written: int | None = None  # the version that our last renewal has given the lease
         self._changed_s = self._confirmed_s = -math.inf
 
     @property
@@ -57,8 +57,8 @@ class Election:
     def renew(self, now_s: float, register: Register, *, has_nodes: bool) -> None:
         """Renew the lease when that is due, or learn of a successor. Call on the leader.
 
-        A leader that cannot gather enough nodes stops renewing, so that launchers which cannot
-        reach it may take over.
+        `has_nodes` is False if this leader cannot gather enough nodes. It then stops renewing, so
+        that launchers which cannot reach it may take over.
         """
         if now_s - self._confirmed_s < self._timeouts.renew_s:
             return

@@ -1,6 +1,9 @@
 """The records that the launchers of a job exchange.
 
 Each publishes a `NodeState`, and the leader publishes the `JobState`.
+
+`action_for` turns the two into a launcher's next action. `membership.py` has the job's phases. A
+*store* is a `TCPStore`, and the job's *views* are `unbroken status` and the dashboard.
 """
 
 from __future__ import annotations
@@ -395,8 +398,8 @@ class JobState(Struct, frozen=True, kw_only=True):
         peer: The address of a member on another host than `store`, if there is one.
         lost: The ranks that are being replaced, or the only ones that `round` has started. Empty if
             it has started all.
-        gone: While the workers stop: ranks that have died without a rescue, so that no node waits
-            for them. It may lack some.
+        gone: While the workers stop: ranks that are dead or have lost their device, so that no
+            node's rescue waits for them. It may lack some.
         continues: The `store` of the round whose other workers `round` has kept.
         survivors_store: Where the survivors can meet while ranks are `lost`.
         reason: Why the last round ended, or the job.
@@ -505,7 +508,8 @@ class JobState(Struct, frozen=True, kw_only=True):
     def needs(self, node: NodeState) -> bool:
         """Return True if the workers must reach a step boundary before this launcher leaves.
 
-        A change of leader restarts them, and launchers that are stopping elect no other.
+        That is so for every member. A leader without ranks is needed too if a change of leader
+        would restart the workers, or if members are stopping, because those elect no other.
         """
         must_lead = self.has_signalled_members or not node.stays
         return self.index_of(node.id) is not None or (node.id == self.leader.id and must_lead)

@@ -1,10 +1,28 @@
 """The leader's decisions: when the workers start, restart and stop. Start at `Membership.update`.
 
-A job is "gathering" until enough nodes are ready, and then "running". When a worker dies, the job
-is "stopping" until all workers are gone. The restart policy then sends it back to "gathering", or
-it has "ended". `JobState.phase` has the other phases.
+When a worker dies, a job usually goes from "running" through "stopping" and "gathering" to
+"running" again, in a new round.
 
-Throughout this package, the argument `waiting` lists the live launchers that have no node index.
+| Phase | The workers | Method | Next |
+|---|---|---|---|
+| gathering | do not exist, until enough nodes are ready | `_gather` | running, ended |
+| running | run | `_supervise` | any but gathering |
+| resizing | commit their step and exit, for a planned restart | `_supervise` | stopping, ended |
+| replacing | stay, while only the lost ranks start again | `_replace` | running, stopping |
+| stopping | are killed. The restart policy then decides. | `_decide` | gathering, ended |
+
+The *members* are the nodes that have ranks, each with a node *index*. Throughout this package, the
+argument `waiting` lists the live launchers without one. These words say what is wrong with a node:
+
+- *suspect*: it has left, its connection has closed, or it has not been heard for `suspect_s`.
+  `JobState.missing` shows the suspect members to the user.
+- *silent*: suspect, but not known to have exited. It is *cut off* if it still writes to storage.
+- *lost*: suspect, and given up. That takes a second sign, such as failed workers (`_has_losses`),
+  or a long silence (`silent_nodes.py`).
+- *absent*: the next round needs a node with this index, and no launcher is there to take it.
+
+Two fields list ranks, and not nodes. `JobState.lost` has those that are being replaced, and
+`JobState.gone` the dead ones for which a rescue must not wait.
 
 No decision does I/O or reads a clock. If the job shrinks, the last node fills the gap, so that only
 its ranks change. If all surviving workers can stay, a round starts only the ranks that were lost.
@@ -190,11 +208,11 @@ class Membership:
                 round=previous.round,
                 status="running",
             )
-            absent = Node(replace(state, stays=True), roster.now_s, roster.now_s)
+            unheard = Node(replace(state, stays=True), roster.now_s, roster.now_s)
             if member.id == previous.leader.id:
-                absent.is_closed = silent_s is None
-                absent.heard_s -= silent_s or 0
-            roster.members[index] = roster.nodes.setdefault(member.id, absent)
+                unheard.is_closed = silent_s is None
+                unheard.heard_s -= silent_s or 0
+            roster.members[index] = roster.nodes.setdefault(member.id, unheard)
         self._is_planned = previous.phase == "resizing"
         previous = replace(previous, test=None, waiting=None)
         roster.job = replace(
@@ -232,7 +250,7 @@ class Membership:
         ):
             roster.job = replace(roster.job, phase="resizing", reason=reason, failure=None)
             self._is_planned = True
-        is_overdue = judge_silence(roster, waiting, may_start=may_start)
+        is_silent_too_long = judge_silence(roster, waiting, may_start=may_start)
         silent_s = roster.job.silence.lasted_s if roster.job.silence else 0
         self._waited_s = max(0, silent_s - roster.rules.timeouts.node_s)
         asked = roster.asked_to_end()
@@ -244,11 +262,13 @@ class Membership:
             )
             roster.end(0, f"{because}all workers ended by themselves")
         elif not busy or any(
+            # A replacement cannot join once another node's workers have finished.
             self._has_stopped(node) or (node.state.is_joining and len(busy) < len(members))
             for node in busy
         ):
             roster.job = replace(roster.job, phase="stopping")
-        elif is_overdue or self._has_losses(busy, waiting):
+        elif is_silent_too_long or self._has_losses(busy, waiting):
+            # `_replace` goes on to "stopping" at once unless the survivors can stay.
             roster.job = replace(
                 roster.job,
                 phase="replacing" if roster.job.phase == "running" else "stopping",
@@ -275,57 +295,62 @@ class Membership:
     def _replace(self, waiting: list[Node], *, may_start: bool) -> None:
         """Keep the surviving workers, and start a round for the lost ranks once they have nodes.
 
-        Otherwise stop all workers.
+        This is `--survivors stay`. Any doubt leads to "stopping", and so to a restart of all
+        workers. A return that leaves the phase as it is waits for the next call.
         """
         roster = self._roster
         job = roster.job
-        gone = [index for index, node in roster.members.items() if roster.is_suspect(node)]
-        if sum(job.members[index].workers for index in gone) > MAX_REPLACED_RANKS:
+        lost_nodes = [index for index, node in roster.members.items() if roster.is_suspect(node)]
+        if sum(job.members[index].workers for index in lost_nodes) > MAX_REPLACED_RANKS:
             roster.job = replace(job, phase="stopping")
             return
         kept = [node for node in roster.members.values() if not roster.is_suspect(node)]
-        lost = {rank for index in gone for rank in job.ranks_of(index)} | {
+        lost_ranks = {rank for index in lost_nodes for rank in job.ranks_of(index)} | {
             rank for node in kept for rank in node.state.lost
         }
-        if not lost and not job.lost:  # a leader without ranks was lost
+        if not lost_ranks and not job.lost:  # only a leader without ranks was lost
             roster.job = replace(job, phase="running")
             return
-        is_able = all(roster.status(node) == "running" and node.state.stays for node in kept)
+        can_stay = all(roster.status(node) == "running" and node.state.stays for node in kept)
         is_ending = (
             any(node.state.signal for node in roster.members.values())
             or roster.now_s - self._since_s > roster.rules.join_timeout_s
         )
         # Without the lease, a successor may be training with the silent nodes.
-        is_able &= may_start or not any(map(roster.is_silent, roster.members.values()))
-        is_too_much = len(lost) == job.world_size or len(lost) > MAX_REPLACED_RANKS
-        if not is_able or is_ending or is_too_much or not lost.issuperset(job.lost):
+        can_stay &= may_start or not any(map(roster.is_silent, roster.members.values()))
+        is_too_much = len(lost_ranks) == job.world_size or len(lost_ranks) > MAX_REPLACED_RANKS
+        # The last case: a rank is back, although the survivors have been told that it is lost.
+        if not can_stay or is_ending or is_too_much or not lost_ranks.issuperset(job.lost):
             roster.job = replace(job, phase="stopping")
             return
         host = next((node.state for node in kept if node.state.store_port), None)
-        if host is None:
+        if host is None:  # no launcher has opened a store yet, at which the survivors could meet
             return
         roster.job = replace(
-            job, lost=tuple(sorted(lost)), survivors_store=(host.address, host.store_port)
+            job, lost=tuple(sorted(lost_ranks)), survivors_store=(host.address, host.store_port)
         )
         if not all(node.state.failure for node in kept):  # the restart policy needs the step
             return
-        failure = self._root_cause(gone)
+        failure = self._root_cause(lost_nodes)
         verdict = self._judge(failure, waiting)
-        members = roster.members | spares_for(roster, gone, waiting)
-        absent = [index for index in gone if members[index] is roster.members[index]]
+        members = roster.members | spares_for(roster, lost_nodes, waiting)
+        absent = [index for index in lost_nodes if members[index] is roster.members[index]]
         seated = set(members.values())
-        has_misfit = any(
+        has_unused_node = any(
             not node.state.drain and node not in seated for node in not_evicted(roster, waiting)
         )
         can_shrink = len(members) - len(absent) >= roster.min_nodes and roster.knows_spares
-        must_restart_all = bool(absent) and (has_misfit or can_shrink)
+        # No spare can take over the ranks of the `absent` nodes as they are. A full restart gives
+        # out the ranks anew, so it can shrink the job, and may have a use for a node of another
+        # size or one that was set aside. The survivors wait for a new node only if neither applies.
+        must_restart_all = bool(absent) and (has_unused_node or can_shrink)
         must_pause = verdict.outage is not None and verdict.outage.pause_s > 0
         if (
             verdict.decision != "restart"
-            or verdict.move
+            or verdict.move  # this and `undone` change where ranks run
             or verdict.undone
             or failure.suspect is not None  # unbroken may have failed: all ranks step down
-            or must_pause
+            or must_pause  # the job waits for an outage to end
             or must_restart_all
         ):
             roster.job = replace(roster.job, phase="stopping")
@@ -363,12 +388,15 @@ class Membership:
         cause.
         """
         roster = self._roster
-        lost = [
+        # The members that have not reported a stop. Once all of them are suspect, they are lost.
+        lost_nodes = [
             index
             for index, node in roster.members.items()
             if roster.status(node) not in ("waiting", "finished")
         ]
-        busy = [node for index in lost if not roster.is_suspect(node := roster.members[index])]
+        busy = [
+            node for index in lost_nodes if not roster.is_suspect(node := roster.members[index])
+        ]
         if awaited := next((node.state.awaits for node in busy if node.state.awaits), None):
             roster.job = replace(roster.job, waiting=awaited)
         if busy:
@@ -380,7 +408,9 @@ class Membership:
         is_explained = roster.is_alone and not (own and own.codes)
         if not asked and (self._is_planned or is_explained):
             roster.job = replace(roster.job, failure=None, waiting=None)
-        elif not self._conclude(self._root_cause(lost), waiting, roster.now_s - self._stopped_s):
+        elif not self._conclude(
+            self._root_cause(lost_nodes), waiting, roster.now_s - self._stopped_s
+        ):
             return
         # The timeout for gathering includes the time already spent waiting for a lost or silent
         # node, and excludes a pause that the restart policy has ordered.
@@ -425,6 +455,7 @@ class Membership:
         return True
 
     def _root_cause(self, lost: list[int]) -> Failure:
+        """Describe what has ended the round. `lost` has the indexes of the lost nodes."""
         roster = self._roster
         failure = root_cause(
             roster.job,
@@ -497,6 +528,8 @@ class Membership:
         rules, count = roster.rules, len(roster.members)
         named = _named([index for index in range(rules.max_nodes) if index not in roster.members])
         nodes = in_order(roster.members)
+        # Start with fewer nodes only when no more are expected: spares need a moment to find a new
+        # leader, and the first round waits `last_call_s` for latecomers.
         is_known = roster.knows_spares and (roster.job.round >= 0 or roster.is_settled(nodes))
         is_enough = count == rules.max_nodes or (count >= roster.min_nodes and is_known)
         roster.job = replace(

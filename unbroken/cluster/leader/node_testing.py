@@ -56,7 +56,8 @@ class NodeTesting:
     def test_newcomers(self, nodes: list[Node], waiting: list[Node]) -> bool:
         """Test each spare with a member before it joins.
 
-        Returns True until the nodes have been assigned with the results.
+        Returns True while the round must wait. That includes the call in which the tests end, so
+        that the indexes are given out once more, without the spares that have failed.
         """
         roster = self._roster
         if self._tests is None and roster.job.members and roster.rules.has_spares:

@@ -1,8 +1,9 @@
 """Find a bad node by testing the nodes in pairs. This module does no I/O and reads no clock.
 
-A pair that fails has at least one bad node, or shares an outage. Each of the two is tested again
-with another partner. A node is blamed only if it has passed no test, and has failed with a partner
-that has passed one.
+A pair that fails has at least one bad node, or shares an outage. Both nodes are then *doubted*, and
+each is tested again with another partner. A node is blamed only if it has passed no test, and has
+failed with a partner that has passed one. For example, A and B fail together, while C and D pass.
+A then passes with C, and B fails with D, so B is blamed.
 """
 
 from __future__ import annotations
@@ -146,6 +147,7 @@ class NodeTests:
         pairs: list[list[str]] = []
         for name in sorted(self._doubted, key=lambda name: len(self._failed_with.get(name, ()))):
             busy, had = {one for pair in pairs for one in pair}, self._failed_with.get(name, {})
+            # Two failures, one of them with a good partner, need no further test.
             is_decided = len(had) > 1 and not self._passed.isdisjoint(had)
             free = [
                 other

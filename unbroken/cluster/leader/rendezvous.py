@@ -2,6 +2,13 @@
 
 At first, the launcher at the rendezvous endpoint leads and the others follow. If the leader is
 lost, the `Election` names another, and each launcher takes its new role (`roles.py`).
+
+Three threads do the work, so that the launcher's loop never waits for the network or the storage:
+
+- The role's thread exchanges the states through the leader's `TCPStore`.
+- `_keep_electing` renews or watches the leader's *lease* in the storage. It also looks there for
+  signs of life (*beacons*) of the launchers that have fallen silent.
+- `_keep_signing` fetches the secret with which the launchers sign their states.
 """
 
 from __future__ import annotations
@@ -105,6 +112,7 @@ class Rendezvous(Meeting):
         self._signing.start()
 
     def job(self) -> JobState | None:
+        """While the leader is silent, this is its last state for as long as `known_job` allows."""
         with contextlib.suppress(BlockingIOError):
             os.read(self._notified, 4096)
         role, now_s = self._role, self.clock.monotonic()
@@ -171,6 +179,7 @@ class Rendezvous(Meeting):
         )
 
     def _take_role(self) -> None:
+        """Start a role for the election's leader. A new leader continues from the last state."""
         leader, old = self._election.leader, self._role
         old.stop()
         self._signpost = None
@@ -271,7 +280,7 @@ class Rendezvous(Meeting):
 
     def _elect(self, role: Role, now_s: float) -> None:
         """Renew or watch the lease once. Take a new role for a new leader or a dead connection."""
-        election, is_over = self._election, not role.thread.is_alive()
+        election, has_role_ended = self._election, not role.thread.is_alive()
         election.leader = known = role.leader
         if role.job is not None:
             self._last, self._last_s = role.job, role.heard_s
@@ -280,7 +289,8 @@ class Rendezvous(Meeting):
             if election.is_leader and self._lease is not None:
                 has_nodes = role.job is None or should_hold_lease(role.job, self.endpoint.rules)
                 election.renew(now_s, self._lease, has_nodes=has_nodes)
-            elif not election.is_leader and not is_over and not self.node.signal:
+            elif not election.is_leader and not has_role_ended and not self.node.signal:
+                # In a large job, only the launchers that know all members can lead (`mailbox.py`).
                 may_lead = self._last is None or not self._last.is_abridged
                 election.watch(
                     now_s,
@@ -305,7 +315,7 @@ class Rendezvous(Meeting):
             and now_s - max(role.began_s, role.heard_s) > self._timeouts.node_s
         )
         if (
-            (election.leader != known or is_over or is_stuck)
+            (election.leader != known or has_role_ended or is_stuck)
             and self.node.status != "left"
             and not _has_ended(role.job)
         ):

@@ -41,7 +41,10 @@ class Resizing:
         self._slow_parts.restarted()
 
     def reason(self, waiting: list[Node], *, is_training: bool) -> str:
-        """Return why the workers should commit and restart now, or ""."""
+        """Return why the workers should commit and restart now, or "". Also sets `planned`.
+
+        `is_training` is False once some node's workers have finished.
+        """
         roster = self._roster
         states = [node.state for node in roster.members.values()]
         # Unless the workers can stay, the leader's leaving restarts them too, even if it has no
@@ -70,6 +73,7 @@ class Resizing:
         self.planned = next_round(roster, waiting)
         stages = stages_of(roster.job, self.planned)
         limit_s = min(state.prepare_s or 0 for state in (*states, *self.planned))
+        # Switch now if the standbys are ready, if one has ended, or if none can be started.
         if stages == {"waiting"} or "ended" in stages or not (self.planned and limit_s):
             return change + why
         if roster.now_s >= min(self._planned_s + limit_s, self._last_switch_s(states)):

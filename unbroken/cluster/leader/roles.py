@@ -203,7 +203,12 @@ class LeaderRole(Role):
             self._launcher.clock.sleep(2 * BEAT_S)
 
     def _is_superseded(self) -> bool:
-        """Return True if another launcher's claim to lead holds, and make that one `leader`."""
+        """Return True if another launcher's claim to lead holds, and make that one `leader`.
+
+        A claim (see `_claim`) holds in two cases. This launcher is a first leader that has started
+        no round, as when node 0 comes back to a running job. Or it cannot read its lease, and the
+        claimant is a later leader of the same job.
+        """
         job = self._membership.job
         is_new = not self.leader.term and job.round < 0
         claimant = self._mailbox.claimant(self._run_id) if is_new or job.lacks_lease else None

@@ -92,9 +92,10 @@ class Roster:
         return self.is_suspect(node) and not node.is_closed and node.state.status != "left"
 
     def is_lost(self, node: Node, waiting: list[Node]) -> bool:
-        """Return True if this member has exited, or was started again.
+        """Return True if a suspect member has exited, or was started again.
 
-        For one that is only silent, see `silent_nodes.py`.
+        In a job without spares, any `waiting` launcher is taken to be that new start. For a member
+        that is only silent, see `silent_nodes.py`.
         """
         if not self.is_suspect(node):
             return False
@@ -130,7 +131,7 @@ class Roster:
         return dict(islice(suspects, MAX_MISSING))
 
     def status(self, node: Node) -> str:
-        """Return what the node does in the current round."""
+        """Return the node's `status`, or "starting" if it has not reported on the current round."""
         # The node's last round was started by another leader.
         if node.state.round > self.job.round and node.state.status != "running":
             return "waiting"

@@ -16,8 +16,10 @@ from unbroken.core.restarts.isolation import Room
 
 
 def assign(roster: Roster, waiting: list[Node]) -> None:
-    """Give out the indexes: to their holders first, then to those who ask for one, then in order of
-    arrival.
+    """Fill `roster.members` with the nodes of the next round.
+
+    An index goes to the node that had it in the last round, or else to one that asks for it with
+    `--node-rank`. The remaining indexes go to the remaining nodes, in the order of `_preference`.
     """
     rules, out = roster.rules, excluded_nodes(roster.job.moves)
     held = {roster.nodes[member.id]: index for index, member in enumerate(roster.job.members)}
@@ -27,6 +29,7 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
     nodes.sort(key=lambda node: (node in unwanted, node not in held, _preference(node)))
     # Drained and set-aside nodes sort last, and are kept only to reach the minimum size.
     del nodes[max(roster.min_nodes, len(nodes) - len(unwanted)) :]
+    # If only a smaller job keeps the global batch, drop the newcomers and the highest indexes.
     if (count := roster.largest_fit(len(nodes))) < min(len(nodes), rules.max_nodes):
         nodes = sorted(nodes, key=lambda node: held.get(node, rules.max_nodes))[:count]
     roster.members = {}
@@ -46,7 +49,7 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
 
 
 def _fits(roster: Roster, node: Node, index: int) -> bool:
-    """In a job of a fixed size, a place goes only to a node with as many workers as it had."""
+    """In a job of a fixed size, a node fits an index if it has as many workers as that one had."""
     state, before = node.state, roster.job.members
     is_fixed = (
         roster.rules.min_nodes == roster.rules.max_nodes and state.min_workers >= state.workers

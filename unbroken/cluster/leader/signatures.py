@@ -106,6 +106,8 @@ class Signer:
             return payload
         if name not in self._secrets and _SECRET_NAME.fullmatch(name):
             self.wanted = name
+        # Accept an unsigned value only at an address that was read before signing began, and that
+        # has had no signed value since.
         if not (self._is_required or self.name):
             self._unsigned.add(address)
         return payload if address in self._unsigned else None

@@ -8,6 +8,10 @@ calls `judge_silence`, and a follower whose leader is silent calls `known_job`.
 | any | is not possible | when their process group times out |
 | are cut off, but alive | is possible | when waiting has cost as much as that restart |
 | show no sign of life | is possible | after `node_timeout_s` |
+
+A silent node is known to be alive if its *beacon* in the storage keeps changing (`beacons.py`). If
+a partition leaves the leader with too few nodes, and the other side has enough, the leader *gives
+way*: it stops renewing its lease, so that a launcher over there can lead.
 """
 
 from __future__ import annotations
@@ -35,6 +39,10 @@ def longest_wait_s(rules: Rules, transport_s: float, restart_s: float | None = N
     """Return how long a launcher keeps its workers while another is silent.
 
     A `node_timeout_s` or `join_timeout` that the user has given keeps its meaning.
+
+    Args:
+        transport_s: The timeout of the workers' process group.
+        restart_s: The cost of going on without the silent nodes, or None if the job cannot.
     """
     timeouts = rules.timeouts
     if timeouts.is_given:
@@ -49,11 +57,15 @@ def _wait_s(rules: Rules, transport_s: float, restart_s: float | None, *, is_ali
 
 
 def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bool:
-    """Update the job's `silence` and `restart_s`, and return True if the wait is over."""
+    """Update the job's `silence` and `restart_s`, and return True if the wait is over.
+
+    `may_start` is False if this leader has lost its lease, and so cannot restart the job.
+    """
     members = list(roster.members.values())
     start_s = max(roster.job.start_s, *(round(node.state.start_s) for node in members))
     roster.job = replace(roster.job, start_s=start_s)
     silent = [one for one in members if roster.is_silent(one) and roster.status(one) != "finished"]
+    # While no node is silent, estimate the loss of any one. The hang watchdog uses that cost.
     heard = len(members) - max(1, len(silent))
     # As in `assign`, a node that is drained or set aside serves to reach the minimum.
     reserves = min(len(not_evicted(roster, waiting)), roster.min_nodes - heard)
@@ -73,8 +85,9 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
     is_alive = all(node.state.id in roster.cut_off for node in silent)
     limit_s = _wait_s(roster.rules, transport_s, restart_s, is_alive=is_alive)
     # The other side may be the one that can go on. Its launchers then need the lease.
-    beyond = len(roster.cut_off)
-    theirs_s = _restart_s(roster, min(beyond, len(silent)), max(0, beyond - len(silent)))
+    # Of the launchers that are alive there, those in excess of the silent members are spares.
+    num_alive = len(roster.cut_off)
+    theirs_s = _restart_s(roster, min(num_alive, len(silent)), max(0, num_alive - len(silent)))
     gives_way = (
         restart_s is None
         and theirs_s is not None
@@ -132,6 +145,7 @@ def known_job(
 def _with_silent_leader(
     job: JobState, node: NodeState, rules: Rules, silent_s: float, alive: frozenset[str]
 ) -> JobState:
+    """Add the silence to the last state heard, because the silent leader cannot report it."""
     limit_s = longest_wait_s(rules, node.transport.timeout_s)
     index, is_own = job.index_of(job.leader.id), job.leader.id == node.id
     other = job.leader.host if index is None else job.members[index].host

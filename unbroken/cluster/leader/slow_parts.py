@@ -138,6 +138,9 @@ def _slowest(members: Sequence[NodeState], ignored_nodes: set[int]) -> _Slow | N
     def delay(pace: Pace) -> tuple[float, float]:
         """Return the share of the job's time that a rank costs, and how many times as long as its
         peers it needs.
+
+        There are two measures, and the worse one counts: the rank's time in the forward pass, and
+        its accelerator's time for a fixed matrix product (the *probe*).
         """
         expected = max(usual_share * pace.units, 0.01)
         excess, factor = pace.forward_share - expected, pace.forward_share / expected

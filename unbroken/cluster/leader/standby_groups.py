@@ -5,9 +5,15 @@ standby for each of its ranks. `Membership` calls `plan_groups` while the job ru
 when it starts a round.
 
 While the leader plans a change of nodes, there is one group, for the round after that change.
-Otherwise there are groups only if all nodes want them. The first has the present nodes. Each
-further one follows the loss of a node, with a spare in its place or else with one node fewer: for
-the nodes at risk, and in a small job for every node.
+Otherwise there are groups only if all nodes want them. With nodes A and B and a spare S, they are:
+
+    A, B    for a restart on the present nodes
+    S, B    for the loss of A. Without a spare, this group has one node fewer.
+    A, S    for the loss of B
+
+A large job prepares only for the loss of the nodes that are drained or at risk. A node's standbys
+in a group are its *part*. Its *stage* goes from "planned" to "started", and to "waiting" once they
+have run the script's set-up. It is "ended" if one has exited, or the node cannot have them.
 """
 
 from __future__ import annotations

@@ -30,7 +30,9 @@ MAX_TICK_S = 10.0
 def limit_s(cause: Idleness, job: JobState, num_alarms: int) -> float:
     """Return how long all ranks may be idle.
 
-    `num_alarms` counts the hangs in a row at this stage.
+    `cause.stage` is "start" (the set-up), "finish" (the code after the loop) or "exit".
+    `num_alarms` counts the hangs in a row at this stage. The stage may only be slow, so each of
+    them raises the limit. A set-up that has succeeded once gets a multiple of its idle time then.
     """
     if not cause.has_limit:
         return math.inf

@@ -12,8 +12,9 @@ from collections.abc import Collection
 from unbroken.core.host.os import descendants, in_groups, processes_with
 
 SET_UP_S = 300.0
-"""How long a background program may take to load a trainer. If the script has trained already, this
-limits instead the whole set-up of a program that has loaded one.
+"""Before the script's first training, how long a background program may take to load a trainer.
+
+After it, how long a program that has loaded a trainer may take to begin its training.
 """
 
 START_S = 30.0
@@ -47,9 +48,13 @@ class Background:
     ) -> bool:
         """Return True if a process is left that may yet start a training.
 
+        That is one that has loaded a trainer, one that has started a training before, or one that
+        is new since the last training. SET_UP_S and START_S limit the wait for the first and last.
+
         Args:
             group: The command's process group.
             ours: The pids of the launcher's helpers, which do not count.
+            waited_s: The time since the script, or the last training after it, has ended.
             has_set_up: A running program has loaded a trainer. An evaluation may do that too.
         """
         if has_set_up and (waited_s < SET_UP_S or not self._has_trained):

@@ -1,7 +1,12 @@
 """Drive the state machine of `cluster/attached`: observe the command's processes, and act on them.
 
 To the launcher's loop, the command of `unbroken run --attach` is a single worker. This module has
-the pids, sockets and signals, and makes no decision.
+the pids, sockets and signals. `_observe` turns what the processes do into events, the pure
+`attached/rules.py` answers with actions, and `_act` carries those out.
+
+In `bash job.sh`, each Python *program* runs below a *placeholder*, the process that the shell waits
+for. A placeholder is *held* while its program waits for a restart. The *members* are the processes
+that train or launch ranks. A *stray* is a descendant that has left its process group.
 """
 
 from __future__ import annotations

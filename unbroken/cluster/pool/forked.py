@@ -1,7 +1,11 @@
 """The launcher's end of the fork server, which imports libraries once and forks the workers.
 
 A restart then need not import torch again. The server also *learns* the script's other imports,
-which one worker logs: it forks a *successor*, which repeats them and then takes its place.
+which one worker logs: it forks a *successor*, which repeats them and then takes its place. If an
+import makes forking unsafe (*spoils* the successor), the old server is still there.
+
+At the first start, the successor *follows* the log, and imports while the worker does. Later ones
+get a finished list.
 """
 
 from __future__ import annotations
@@ -160,7 +164,8 @@ class ForkServer:
 
         successor = self._successor
         is_following = successor is not None and not successor.entries
-        # Most restarts need only what the set-up has imported, so they should not wait for a pause.
+        # A new successor starts only once a call has found no new imports. One that follows the log
+        # ends as soon as no import is in progress: most restarts need only those of the set-up.
         is_ready = not self._log.is_importing if is_following else not entries
         if not (self._pending and is_ready):
             return
@@ -170,6 +175,7 @@ class ForkServer:
         elif successor is not None and is_following:
             self._successor = successor._replace(entries=self._pending)
             self._pending = []
+            # An empty message tells it to stop following, and to report.
             with contextlib.suppress(OSError):  # `_hear_successor` finds out why it has ended
                 successor.connection.send_bytes(b"")
 

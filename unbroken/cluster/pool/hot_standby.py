@@ -3,7 +3,8 @@
 `worker/standby` has their own side.
 
 A single standby replaces one worker while the survivors stay. The standbys of a *group* form the
-script's process group in advance, so they are promoted all together or not at all.
+script's process group in advance, so they are *promoted* to workers all together or not at all. A
+standby is *parked* once it has got as far as it can, and waits for its promotion.
 """
 
 from __future__ import annotations
@@ -251,6 +252,10 @@ class HotStandbys:
         *,
         fits_job: bool,
     ) -> None:
+        """Fork a standby for the local rank `local`. `slot` is its number within its group.
+
+        If its script reads one of the `unknown` variables, it waits there for its promotion.
+        """
         env = {
             name: value
             for name, value in environment.items()

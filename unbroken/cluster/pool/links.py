@@ -1,4 +1,9 @@
-"""The launcher's end of the link to its workers. `worker/link.py` has the messages."""
+"""The launcher's end of the link to its workers. `worker/link.py` has the messages.
+
+A process connects to a Unix socket, and sends one line of JSON, such as "I have opened this run".
+`take` records it, and the answer is the launch's present state (`view`). Only a worker that
+*subscribes*, under `--survivors stay`, keeps its connection, to be told of lost peers.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ The launcher announces the loss and starts the replacements. What the survivors 
 to them. If they cannot take a further loss before the replacements have joined, that loss leads to
 an ordinary restart of all workers.
 
+The survivors get a `Notice` of the lost ranks, and another once the replacements have started
+(`is_started`). Each worker answers with a `Report`: it "stays" if it can survive a loss, is
+"stalled" after a failed collective, is "joining" the new process group, or "leaves" with any peer.
+
 The agent cannot announce the loss, because the coordinator may be on the lost node.
 """
 
@@ -32,7 +36,7 @@ class WorkerReplacer:
         self._links = pool.links
         self._clock = clock
         self._reports = pool.links.reports
-        self._continues = policy_in_force().continues
+        self._continues = policy_in_force().continues  # the survivors train on meanwhile
         self._told: set[int] = set()
         self._since_s = 0.0
         self.notice: Notice | None = None
@@ -118,7 +122,10 @@ class WorkerReplacer:
         return True
 
     def has_failed(self) -> bool:
-        """Return True if the replacement in progress cannot succeed."""
+        """Return True if the replacement in progress cannot succeed, and set `why_not`.
+
+        Once all workers of this node have joined, this clears `notice`.
+        """
         if (notice := self.notice) is None:
             return False
         reports = {

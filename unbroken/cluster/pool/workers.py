@@ -1,5 +1,10 @@
 """This node's workers: start them, see them exit within milliseconds, and kill them with their
 descendants.
+
+A worker is forked from the fork server (`forked.py`), which has imported torch already, or else
+started as a new process. A *plain* standby is such a fork, made in advance. A *hot* one has also
+run the script's set-up. `local` is a worker's local rank, and `links` has what the workers have
+told the launcher.
 """
 
 from __future__ import annotations
