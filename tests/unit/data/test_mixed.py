@@ -240,14 +240,14 @@ def test_ids_come_in_any_form(given: Any) -> None:
 
 def test_a_text_file_of_ids_and_ranges(tmp_path: Path) -> None:
     path = tmp_path / "bad.txt"
-    path.write_text("# what was found in May\n40\n\n3:6   # three of them\n")
+    path.write_text(f"\ufeff# what was found in May\n40\n\n3:6   # {'three of them ' * 9}\n")
     assert read_skips(path, 50, "skip=").ids.tolist() == [3, 4, 5, 40]
     assert samples(single(skip=str(path)), 5) == samples(single(skip=[3, 4, 5, 40]), 5)
     for text, words in (
         ("1\n1 2\n", "line 2: '1 2'"),
         ("x", "line 1"),
         ("1:2:3", "line 1"),
-        ("9" * 100, "line 1"),
+        ("9" * 20_000, "line 1 has more than"),
         ("1:", "line 1"),
     ):
         path.write_text(text)
