@@ -205,7 +205,7 @@ class MemoryPolicy:
 
     def could_not_trail(self, error: BaseException) -> None:
         self._note_failure(self.point.step, error)
-        self._paused_until_s = COST_CLOCK.monotonic() + PAUSE_S
+        self._pause(error)
 
     def trailed(self, trailing: TrailingSnapshot) -> Taken | None:
         """Account for a trailing snapshot that has ended. Returns None if it was discarded."""
@@ -228,7 +228,7 @@ class MemoryPolicy:
         self.is_missing = True
         self._num_discards += 1
         if self._num_discards >= MAX_DISCARDS:
-            self._paused_until_s = COST_CLOCK.monotonic() + PAUSE_S
+            self._pause(error)
         return None
 
     def _charge(self, stall_s: float, *, trails: bool) -> None:
@@ -258,16 +258,21 @@ class MemoryPolicy:
         return "no CPU core is idle"
 
     def _note_failure(self, step: int, error: BaseException) -> None:
-        """A script may write, resize or free a tensor during the step, so only other errors get a
-        warning.
-        """
         self._failure = f"the memory snapshot of step {step} was discarded: {describe(error)}"
         logger.debug(self._failure)
+
+    def _pause(self, error: BaseException) -> None:
+        """Stop trailing for a while, and warn of an unexpected error.
+
+        A single failure is no news. A script that moves its model to the host in order to save it
+        makes the copy raise whatever torch likes.
+        """
+        self._paused_until_s = COST_CLOCK.monotonic() + PAUSE_S
         if not isinstance(error, UnbrokenError | OSError | ValueError):
             warn_once(
                 self,
-                f"{self._failure}. If this recurs, training waits for each copy, and snapshots "
-                "are less frequent.",
+                f"{self._failure}. Training waits for each copy for a while, and snapshots are "
+                "less frequent.",
             )
 
     def _may_trail(self) -> bool:

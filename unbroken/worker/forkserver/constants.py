@@ -41,7 +41,7 @@ def constants(name: str, namespace: Mapping[str, Any]) -> Iterator[str]:
         if kind is FunctionType:
             is_own = value.__globals__.get("__name__") == name
             defaults = (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
-            text = _text(defaults) if is_own else ""
+            text = _text(defaults, " ".join(value.__code__.co_varnames)) if is_own else ""
         elif issubclass(kind, type):
             attributes = vars(type)["__dict__"].__get__(value) or {}  # a static type may have none
             text = _entries(attributes) if attributes.get("__module__") == name else ""
@@ -52,7 +52,7 @@ def constants(name: str, namespace: Mapping[str, Any]) -> Iterator[str]:
         elif kind is str and not key.isupper():  # it may be left over from a loop over a set
             text = _text(value) if _is_imported(name, key, value) else ""
         else:
-            text = _text(value)
+            text = _text(value, key)
         if text:
             yield f"{key} {text}"
 
@@ -72,17 +72,20 @@ def _entries(found: Mapping[Any, Any]) -> str:
     if len(found) > MAX_ITEMS:
         return ""
     texts = (
-        f"{key}={_text(value)}"
+        f"{key}={_text(value, key)}"
         for key, value in list(found.items())
         if type(key) is str and type(value) in (bool, int, float)
     )
     return " ".join(sorted(texts))
 
 
-def _text(value: Any) -> str:
+def _text(value: Any, name: str = "") -> str:
+    """Describe a plain value, or return "" if it may belong to this process."""
     kind = type(value)
     if kind is int:
-        return "" if abs(value) > _LARGEST_SETTING or value == os.getpid() else str(value)
+        # The value alone does not tell: in a container, a pid is as small as 64.
+        is_pid = "pid" in name.lower() and value == os.getpid()
+        return "" if abs(value) > _LARGEST_SETTING or is_pid else str(value)
     if kind is float:
         is_clock = not value.is_integer() and abs(value - time.monotonic()) < 1
         return "" if abs(value) > _LARGEST_SETTING or is_clock else repr(value)
@@ -93,6 +96,6 @@ def _text(value: Any) -> str:
         return text.removeprefix(os.getcwd()) if is_setting else ""
     if kind is tuple and len(value) <= MAX_ITEMS:
         # It may have been made from a set.
-        return ",".join(sorted(map(_text, value)))
+        return ",".join(sorted(_text(item, name) for item in value))
     is_of_torch = kind.__module__ == "torch" and kind.__name__ in ("dtype", "device")
     return str(value) if kind is bool or is_of_torch else ""

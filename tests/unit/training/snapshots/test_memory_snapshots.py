@@ -244,6 +244,18 @@ def test_an_unexpected_failure_behind_the_step_gets_one_warning(directory, capsy
     assert capsys.readouterr().err.count("was discarded: TypeError") == 1
 
 
+def test_a_single_failure_behind_the_step_gets_no_warning(directory, capsys):
+    errors = [RuntimeError("Expected all tensors to be on the same device")]
+
+    def fail_once():
+        if errors:
+            raise errors.pop()
+
+    arm("trail.copied", fail_once)
+    assert train(directory) == (0, plain())
+    assert not errors and "was discarded" not in capsys.readouterr().err
+
+
 def test_a_frozen_weight_that_a_replica_stores_is_read_once_per_snapshot(directory, request):
     read, original, monkeypatch = [], trailing.Reading.read, pytest.MonkeyPatch()
     request.addfinalizer(monkeypatch.undo)
