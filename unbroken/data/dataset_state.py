@@ -383,7 +383,7 @@ class DatasetState:
         history = AttributeHistory(
             vars(owner), whole_bytes, is_worker=self._is_worker, ignored=_set_by_torch(owner)
         )
-        if not self._is_worker and hasattr(type(owner), "__weakref__"):
+        if not self._is_worker and type(owner).__weakrefoffset__:  # an IntEnum has none
             weakref.finalize(owner, _histories.pop, id(owner), None)
             _histories[id(owner)] = history
         return history

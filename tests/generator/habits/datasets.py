@@ -162,3 +162,27 @@ habit(
     """,
     build="loader = torch.utils.data.DataLoader(Augmented(data[rank::world]), 8, num_workers=1)",
 )
+habit(
+    "loader",
+    "holds_an_int_enum",
+    3,
+    "Chinese-CLIP",
+    tags="loader",
+    needs="epochs",
+    imports="import enum",
+    top="""
+    class Resampling(enum.IntEnum):
+        BICUBIC = 3
+
+    class Resized(torch.utils.data.Dataset):
+        def __init__(self, rows):
+            self.rows, self.options = rows, {"resample": Resampling.BICUBIC}
+
+        def __len__(self):
+            return len(self.rows)
+
+        def __getitem__(self, index):
+            return self.rows[index] / self.options["resample"].value
+    """,
+    build="loader = torch.utils.data.DataLoader(Resized(data[rank::world]), 8)",
+)

@@ -28,7 +28,6 @@ from typing import Any
 
 from unbroken.core.errors import Refused
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
@@ -47,9 +46,9 @@ MAX_LISTED = 10_000
 """A process that has written so many files lists only those that are surely checkpoints."""
 
 STOPPED = """\
-stopping: this restart begins at step 0, and would overwrite {path}, which the attempt before it \
-has saved. The loop is not protected, and has not loaded that file. Make the script resume from \
-it, or follow the warning at the job's first step"""
+this restart begins at step 0, and would overwrite {path}, which the attempt before it has \
+written. The loop is not protected, and has not loaded that file. Make the script resume from it, \
+or launch the job again to start anew"""
 
 _part = OptionalPart("the guard of the script's own checkpoints")
 
@@ -121,7 +120,7 @@ class OwnCheckpoints:
         self._since = 0.0
 
     def stepped(self) -> None:
-        """Record the first backward pass. Raises SystemExit if this attempt has begun anew."""
+        """Record the first backward pass. Ends the process if this attempt has begun anew."""
         if self.earlier:
             self._require_resumed(max(self.earlier, key=_modified))
         self.is_training = True
@@ -130,7 +129,7 @@ class OwnCheckpoints:
     def saving(self, path: str, *, is_sure: bool = True) -> None:
         """Record that the script is about to write a checkpoint.
 
-        Raises SystemExit instead of letting step 0 replace an earlier one.
+        Ends the process instead of letting step 0 replace an earlier one.
         """
         if path in self.earlier and not self.expects_run:
             self._require_resumed(path)
@@ -170,10 +169,8 @@ class OwnCheckpoints:
         """Stop the job, naming this checkpoint, unless the script has loaded an earlier one."""
         if self.is_training or self._resumed.exists() or not os.path.exists(path):
             return
-        logger.error(STOPPED.format(path=path))
-        # The launcher does not restart after it.
         with uncatchable():
-            raise SystemExit(Refused.exit_code)
+            raise Refused(STOPPED.format(path=path))
 
 
 def _entries_beside(checkpoint: str) -> list[dict[str, Any]]:

@@ -84,3 +84,21 @@ def test_it_is_restored(tmp_path, kind):
     assert script.attached(fail_after=5) is None
     assert script.attached() == expected
     assert not script.findings()
+
+
+def test_a_transform_may_hold_a_member_of_an_int_enum(tmp_path):
+    setup = """
+import enum
+class Resampling(enum.IntEnum):
+    BICUBIC = 3
+class Resized(torch.utils.data.TensorDataset):
+    def __getitem__(self, index):
+        return self.tensors[0][index] / self.options["resample"].value
+rows = Resized(torch.randn(48, 8))
+rows.options = {"resample": Resampling.BICUBIC}
+loader = DataLoader(rows, 4)
+"""
+    script = Script(tmp_path, setup + LOOP.format(write="pass", read="step"))
+    expected = script.plain()
+    assert script.attached(fail_after=5) is None
+    assert script.attached() == expected and script.num_updates < 12

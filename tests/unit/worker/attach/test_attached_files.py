@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.rigs.attached_starts import begin_start
+from unbroken.core.errors import Refused
 from unbroken.worker.attach import log_files, trainings, wandb_runs
 from unbroken.worker.job_files.own_checkpoints import OwnCheckpoints
 
@@ -83,7 +84,7 @@ def restarted(tmp_path):
 
 def test_a_restart_that_has_loaded_nothing_is_stopped_before_its_first_save(tmp_path, restarted):
     restarted.reading(str(tmp_path / "config.json"))
-    with pytest.raises(SystemExit, match="4"):
+    with pytest.raises(Refused, match="would overwrite"):
         restarted.saving(str(tmp_path / "checkpoint-8" / "weights"))
 
 
