@@ -29,8 +29,8 @@ ONLY := $(if $(filter command line,$(origin AREA)),$(AREA))
 PYTEST_ARGS ?=
 # What `make test-changed` compares with.
 SINCE ?= main
-# The time after which `make test-record` skips a file's other tests. 0 runs all.
-SECONDS_PER_FILE ?= 0
+# The time after which `make test-record` and `make test-daily` skip a file's other tests. 0 runs all.
+SECONDS_PER_FILE ?=
 # The moments of `make test-kills`. Each run draws others, and prints this number.
 KILL_SEED ?= $(shell date +%s)
 LEGS ?= torch-2.6 torch-2.8 conda lowest newest stacks
@@ -57,7 +57,7 @@ AREAS_LEFT = $(filter-out $(PASSED),$(or $(AREAS),$(error `python -m tests.tiers
 LONG_TESTS_NEED := $(STAMP) $(ENGINES) $(QUANTISERS) $(OLDEST) $(PLUGINS) $(RAY) megatron servers hosts schedulers monitoring
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers hosts schedulers monitoring demo test test-kills test-cuda test-changed test-record test-all megatron stacks test-stacks test-versions check docs bench campaign help
+.PHONY: setup servers hosts schedulers monitoring demo test test-kills test-cuda test-changed test-daily test-record test-all megatron stacks test-stacks test-versions check docs bench campaign help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -143,8 +143,11 @@ endif
 test-changed: $(if $(LIST),$(BASE),$(LONG_TESTS_NEED)) ## Run the long tests that the changes SINCE=main need, by the rule in tests/changed.py. LIST=1 only prints them.
 	@$(BIN)/python -m tests.changed $(SINCE) $(if $(LIST),,$(PYTEST) $(BY_FILE) --tier long --timeout 900 --junit-xml build/tests/changed.xml)
 
+test-daily: $(if $(LIST),$(BASE),$(LONG_TESTS_NEED)) ## Run a sample of the end-to-end files that reach 95 % of the recorded functions. LIST=1 only prints them.
+	@files="$$($(BIN)/python -m tests.daily)" && $(if $(LIST),echo "$$files",$(PYTEST) $(BY_FILE) --tier long --seconds-per-file $(or $(SECONDS_PER_FILE),30) --timeout 900 --junit-xml build/tests/daily.xml $$files)
+
 test-record: $(LONG_TESTS_NEED) ## Run long tests, and record the functions that they run, for test-changed. FILES=... selects, and SECONDS_PER_FILE=30 takes a sample.
-	$(BIN)/python -m tests.recording --seconds-per-file $(SECONDS_PER_FILE) $(PYTEST_ARGS) $(BY_FILE) --tier long --timeout 900 $(FILES)
+	$(BIN)/python -m tests.recording --seconds-per-file $(or $(SECONDS_PER_FILE),0) $(PYTEST_ARGS) $(BY_FILE) --tier long --timeout 900 $(FILES)
 
 test-all: $(if $(ONLY)$(filter test,$(PASSED)),,test) $(LONG_TESTS_NEED) ## Run `make test` and every long test, except the areas that have passed at this commit. AREA=cluster runs one area.
 	$(if $(ONLY),,$(if $(PASSED),@echo "Passed at this commit already: $(PASSED)"))

@@ -90,32 +90,42 @@ def copy_checkout(copy):
     (copy / "build").symlink_to(ROOT / "build")
 
 
-class Recorder:
-    """The plugin in each pytest worker. It appends a line with the marks of each test."""
+class Sampler:
+    """The plugin of `--seconds-per-file`. It skips a file's other tests after that time."""
 
-    def __init__(self, folder, limit_s):
-        self._marks = builtins.__ran__
-        self._output = folder / f"tests-{os.getpid()}.jsonl"
+    def __init__(self, limit_s):
         self._limit_s = limit_s
         self._spent_s = Counter()
 
     def pytest_collection_modifyitems(self, items):
         """Under a time limit, one case of every test says more than all cases of the first."""
-        if self._limit_s:
-            files, num_cases, order = {}, Counter(), {}
-            for item in items:
-                num_cases[item.function] += 1
-                order[item] = files.setdefault(item.path, len(files)), num_cases[item.function]
-            items.sort(key=order.get)
+        files, num_cases, order = {}, Counter(), {}
+        for item in items:
+            num_cases[item.function] += 1
+            order[item] = files.setdefault(item.path, len(files)), num_cases[item.function]
+        items.sort(key=order.get)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item):
-        self._marks[:] = bytes(len(self._marks))
-        if self._limit_s and self._spent_s[item.location[0]] > self._limit_s:
-            pytest.skip("the file has used its time: record it without SECONDS_PER_FILE")
+        if self._spent_s[item.location[0]] > self._limit_s:
+            pytest.skip("the file has used its time: SECONDS_PER_FILE=0 runs all its tests")
 
     def pytest_runtest_logreport(self, report):
         self._spent_s[report.location[0]] += report.duration
+
+
+class Recorder:
+    """The plugin in each pytest worker. It appends a line with the marks of each test."""
+
+    def __init__(self, folder):
+        self._marks = builtins.__ran__
+        self._output = folder / f"tests-{os.getpid()}.jsonl"
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self):
+        self._marks[:] = bytes(len(self._marks))
+
+    def pytest_runtest_logreport(self, report):
         if report.when == "call" and not report.skipped:
             marked = [number for number, mark in enumerate(self._marks[:]) if mark]
             with self._output.open("a") as output:
@@ -127,17 +137,19 @@ def pytest_addoption(parser):
         "--seconds-per-file",
         type=float,
         default=0,
-        help="While recording, skip a file's other tests after this time.",
+        help="Skip a file's other tests after this time.",
     )
 
 
 def pytest_configure(config):
+    if config.option.seconds_per_file:
+        config.pluginmanager.register(Sampler(config.option.seconds_per_file))
     if FOLDER_VARIABLE in os.environ and hasattr(config, "workerinput"):
         import unbroken  # noqa: F401  (maps the marks)
 
         folder = Path(os.environ[FOLDER_VARIABLE])
         (folder / f"marks-{config.workerinput['workerid']}").chmod(0o666)
-        config.pluginmanager.register(Recorder(folder, config.option.seconds_per_file))
+        config.pluginmanager.register(Recorder(folder))
 
 
 def read_results(folder, names):
