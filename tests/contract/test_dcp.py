@@ -4,7 +4,6 @@ and damage between and in the middle.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -175,21 +174,6 @@ def test_what_one_rank_cannot_store_fails_the_save_on_all_and_names_it(
     assert not any(one["was_committed"] for one in found)
     assert [step for step, _ in commits(tmp_path)] == [20]
     assert stored_files(tmp_path) == needed_files(tmp_path)
-
-
-def test_a_file_of_a_sharded_checkpoint_is_refused_by_older_versions(
-    jobs: Jobs, tmp_path: Path
-) -> None:
-    assert jobs.run("save", tmp_path, 1) == [{}]
-    formats = {
-        path.name: json.loads(path.read_text())["min_reader"]
-        for path in tmp_path.glob("manifests/*.json")
-    }
-    assert set(formats.values()) == {7}
-    log = sorted(tmp_path.glob("runs/main/log/*.json"))
-    assert [json.loads(path.read_text())["min_reader"] for path in log] == [
-        7 if b'"kind":"sharded"' in path.read_bytes() else 1 for path in log
-    ]
 
 
 def test_I2_prune_leaves_what_other_meshes_need_and_ranks_go_on_after_it(

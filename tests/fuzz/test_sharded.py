@@ -106,7 +106,7 @@ def test_I3_a_forged_format_7_index_is_an_error_or_gives_the_right_bytes(
     body = json.loads(tier.read(path))["body"]
     field = data.draw(st.sampled_from(sorted(body["index"])))
     body["index"][field] = data.draw(changed(body["index"][field]))
-    raw = seal("manifest", msgspec.Raw(dumped(body)), 7)  # type: ignore[arg-type]
+    raw = seal("manifest", msgspec.Raw(dumped(body)))  # type: ignore[arg-type]
     commit = replace(
         commit,
         manifests=(

@@ -1,5 +1,5 @@
-"""Files of format 1 as they were first written: they must stay readable, and are still written the
-same.
+"""Files of format 1 as they were first written: they must stay readable, and their payloads are
+still written the same.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.golden_run import FACTS, write
+from tests.rigs.golden_run import FACTS, payloads, write
 from tests.rigs.store_run import load, start, whole_value
 from unbroken.core.journal.records import BeginRecord, EventRecord, RootRecord, StepRecord
 from unbroken.store.logs.journal import read_journal
@@ -20,7 +20,7 @@ OLD = Path(__file__).parent / "v1" / "run"
 """As format 1 was first written: entries without the fields that came later."""
 
 RUN = Path(__file__).parent / "v1b" / "run"
-"""As this version writes it."""
+"""With the fields that this version writes."""
 
 BOTH = pytest.mark.parametrize("run", [OLD, RUN], ids=["v1", "v1b"])
 ROOTS = {
@@ -66,9 +66,9 @@ def test_the_golden_journals_read_in_order(run: Path) -> None:
     assert kinds == [[StepRecord, RootRecord] * 3, [BeginRecord, EventRecord, RootRecord]]
 
 
-def test_this_version_writes_the_same_bytes(tmp_path: Path) -> None:
+def test_this_version_writes_the_same_payloads(tmp_path: Path) -> None:
     write(str(tmp_path / "run"))
-    written, golden = tree(tmp_path / "run"), tree(RUN)
+    written, golden = payloads(tmp_path / "run"), payloads(RUN)
     assert written.keys() == golden.keys()
     assert [path for path in golden if written[path] != golden[path]] == []
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.rigs.golden_run import moving, write_squeezed
 from tests.rigs.store_run import load
 from unbroken.store.repository import Repository
+from unbroken.store.sealed import FORMAT
 from unbroken.store.tiers.disk import DiskTier
 
 RUN = Path(__file__).parent / "v5" / "run"
@@ -39,7 +40,8 @@ def formats(run: Path) -> set[tuple[str, int, type]]:
 
 def test_all_its_tables_are_squeezed_and_this_version_writes_such_files(tmp_path: Path) -> None:
     write_squeezed(str(tmp_path / "run"))
-    assert formats(RUN) == formats(tmp_path / "run") == {("manifest", 5, str), ("pack", 5, int)}
+    assert formats(RUN) == {("manifest", 5, str), ("pack", 5, int)}
+    assert formats(tmp_path / "run") == {("manifest", FORMAT, str), ("pack", FORMAT, int)}
     assert {c.state_root for c in Repository.open(DiskTier(str(RUN))).visible()} == {
         c.state_root for c in Repository.open(DiskTier(str(tmp_path / "run"))).visible()
     }

@@ -1,5 +1,5 @@
 """Files of format 6, with copies derived from their masters, as they were first written: readable,
-and still written the same.
+and their payloads are still written the same.
 """
 
 from __future__ import annotations
@@ -8,20 +8,12 @@ from pathlib import Path
 
 from msgspec import UNSET
 
-from tests.rigs.golden_run import halved, write
+from tests.rigs.golden_run import halved, payloads, write
 from tests.rigs.store_run import load
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
 RUN = Path(__file__).parent / "v6" / "run"
-
-
-def tree(root: Path) -> dict[str, bytes]:
-    return {
-        str(path.relative_to(root)): path.read_bytes()
-        for path in sorted(root.rglob("*"))
-        if path.is_file()
-    }
 
 
 def test_the_golden_run_reads_and_verifies() -> None:
@@ -54,6 +46,6 @@ def test_it_holds_copies_by_both_rules_and_stored_ones() -> None:
         }
 
 
-def test_this_version_writes_the_same_bytes(tmp_path: Path) -> None:
+def test_this_version_writes_the_same_payloads(tmp_path: Path) -> None:
     write(str(tmp_path / "run"), states=halved)
-    assert tree(tmp_path / "run") == tree(RUN)
+    assert payloads(tmp_path / "run") == payloads(RUN)

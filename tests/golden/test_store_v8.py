@@ -9,9 +9,7 @@ import unbroken
 from tests.rigs.failing_evaluations import Faults, hugging_face
 from tests.rigs.noisy_loaders import Loading
 from tests.rigs.spec_reader import Folder
-from unbroken.core.errors import NewerFormat
 from unbroken.loggers.rows import Rows
-from unbroken.store import sealed
 from unbroken.store.tiers.disk import DiskTier
 
 RUN = Path(__file__).parent / "v8" / "run"
@@ -43,9 +41,3 @@ def test_it_resumes_with_that_evaluation(directory, monkeypatch, lineage):
     hugging_face(directory, Loading(), faults, max_steps=4)
     assert faults.passed[:2] == [("evaluation", 3), ("step", 4)]
     assert unbroken.open(directory, lineage=lineage).certify().problems == []
-
-
-def test_a_version_that_would_leave_out_the_evaluation_refuses_it(monkeypatch):
-    monkeypatch.setattr(sealed, "FORMAT", 7)
-    with pytest.raises(NewerFormat):
-        unbroken.open(RUN).steps()

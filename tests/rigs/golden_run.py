@@ -1,5 +1,5 @@
-"""The run that the golden files hold: `write(root)` makes it anew, byte by byte the same as long as
-the format is.
+"""The run that the golden files hold: `write(root)` makes it anew, with the same `payloads` as long
+as the format is the same.
 
 To renew the files after a wanted change of format: `python -c "from tests.rigs.golden_run import
 write; write('tests/golden/vN/run')"`, in a new folder; the old ones stay, because old files must
@@ -16,8 +16,10 @@ squeezed (`write_squeezed`). `v6`, of format 6, has copies that are derived from
 from __future__ import annotations
 
 import random
+import re
 import struct
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -37,6 +39,7 @@ from unbroken.core.journal.records import (
 from unbroken.store.commits.quantise import Quantiser, Rules
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Part, Repository
+from unbroken.store.sealed import SQUEEZED_FORMAT, unsqueezed
 from unbroken.store.tiers.disk import DiskTier
 
 FACTS = RunFacts(
@@ -44,6 +47,28 @@ FACTS = RunFacts(
     created="2026-01-01T00:00:00.000Z",
     options={"units": 2, "seed": 7, "order": {"epochs": 1}},
 )
+
+
+def payloads(root: Path) -> dict[str, bytes]:
+    """Return the bytes of a run's files, without their format numbers and the digests over them."""
+    return {
+        str(path.relative_to(root)): _payload(path) for path in root.rglob("*") if path.is_file()
+    }
+
+
+def _payload(path: Path) -> bytes:
+    raw = path.read_bytes()
+    if path.suffix == ".pack":
+        (number,) = struct.unpack_from("<I", raw, 16)
+        (footer_at,) = struct.unpack_from("<Q", raw, len(raw) - 64)
+        footer = raw[footer_at:-64]
+        lines = unsqueezed(footer, 1 << 20) if number >= SQUEEZED_FORMAT else footer
+        return raw[:16] + raw[24:footer_at] + lines
+    if path.suffix == ".json":
+        raw = re.sub(rb'"format":\d+,"min_reader":\d+,"checksum":"\w+"', b"", raw)
+    if path.parent.name == "log":  # the digests of the previous entry and of the manifests
+        raw = re.sub(rb'"(previous|digest)":"\w+"', b"", raw)
+    return raw
 
 
 def moving(step: int) -> list[Part]:
@@ -71,11 +96,8 @@ def moving(step: int) -> list[Part]:
 
 
 def write_squeezed(root: str) -> list[CommitEntry]:
-    """The run of `v2`, as if it were so large that its manifests and footers are made smaller."""
-    with (
-        patch("unbroken.store.sealed.SQUEEZED_ABOVE", 0),
-        patch("unbroken.store.packs.layout._MANY_CHUNKS", 0),
-    ):
+    """The run of `v2`, as if it were so large that its manifests are compressed."""
+    with patch("unbroken.store.sealed.SQUEEZED_ABOVE", 0):
         return write(root, Encoding())
 
 

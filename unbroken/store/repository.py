@@ -62,7 +62,7 @@ from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_cut, commit_entry, load_manifest, load_manifests
 from unbroken.store.packs.packs import Origin
 from unbroken.store.packs.parts import AnyPart, Part
-from unbroken.store.sealed import INDEXED_FORMAT, PLAIN_FORMAT, read_sealed, seal
+from unbroken.store.sealed import read_sealed, seal
 from unbroken.store.tiers.traits import sizes_in, traits_of
 
 __all__ = ["Part", "Repository", "VerifyReport"]
@@ -70,8 +70,6 @@ __all__ = ["Part", "Repository", "VerifyReport"]
 _RESTORE_FACTS = (
     "restore this one file from a copy of the run; it never changes after the run is created"
 )
-
-_MOST_BEFORE_FORMAT_7 = {"clip": 2, "interleave": 0, "units": 64}
 
 LIST_EVERY = 100
 """A generation's first collection lists the folder for leftovers.
@@ -175,7 +173,7 @@ class Repository:
         """
         try:
             if not cls.exists(tier):
-                tier.create(paths.RUN, [seal("run", facts, _format_of(facts))])
+                tier.create(paths.RUN, [seal("run", facts)])
                 return cls(tier, facts, Log.open(tier, lineage), nonces)
         except FileExistsError:
             pass
@@ -652,19 +650,6 @@ class Repository:
         return self._catalog.borrowed(
             whose, {ref.path: ref.size_bytes, **packs}, self.log.state, elsewhere, there
         )
-
-
-def _format_of(facts: RunFacts) -> int:
-    """Return the format of run.json for a new run.
-
-    The newer format keeps older releases out of a run that they would continue with other bits, or
-    whose step records they would misread.
-    """
-    is_new = any(
-        isinstance(value := facts.options.get(key), int) and value > most
-        for key, most in _MOST_BEFORE_FORMAT_7.items()
-    )
-    return INDEXED_FORMAT if is_new else PLAIN_FORMAT
 
 
 def _first_unused_generation(tier: Tier, lineage: str) -> int:

@@ -3,7 +3,7 @@
 A sealed file is one JSON object with a checksum, so that a changed byte anywhere is found before
 use:
 
-    {"magic":"unbroken/<kind>","format":1,"min_reader":1,"checksum":"<64 hex>","body":{...}}
+    {"magic":"unbroken/<kind>","format":8,"min_reader":8,"checksum":"<64 hex>","body":{...}}
 
 The envelope is the same in every format, and unknown fields are ignored. From format 5, the body
 may be compressed (`squeeze`), which shrinks a large manifest to a seventh. What remains is mostly
@@ -26,40 +26,13 @@ from unbroken.core.limits import MAX_JSON_BYTES
 from unbroken.core.ports import Tier
 
 FORMAT = 8
-"""The newest format that this version reads."""
-
-EARLY_FORMAT = 8
-"""Format of log entries with a commit from before its step's evaluation.
-
-An older version would resume from it without that evaluation.
-"""
-
-INDEXED_FORMAT = 7
-"""Format of checkpoints with one manifest per node and an index."""
-
-DERIVED_FORMAT = 6
-"""Format of files in which half-precision copies refer to their float32 masters."""
+"""The format that this version writes. It also reads all earlier ones: see docs/format.md."""
 
 SQUEEZED_FORMAT = 5
-"""Format of files with compressed tables."""
-
-QUANTISED_FORMAT = 4
-"""Format of quantised checkpoints."""
-
-SHARDED_FORMAT = 3
-"""Format of sharded checkpoints."""
-
-ENCODED_FORMAT = 2
-"""Format of files with deltas or codecs."""
-
-PLAIN_FORMAT = 1
-"""Format of everything else, readable by every version."""
+"""From this format on, a pack's footer is compressed, and the body of a sealed file may be."""
 
 SQUEEZED_ABOVE = 1 << 20
-"""Manifests above this size are compressed.
-
-Smaller ones stay readable by people and older versions.
-"""
+"""Manifests above this size are compressed. Smaller ones stay readable by people."""
 
 MAX_RATIO = 256
 """Largest accepted compression ratio, so that a small file cannot force a large allocation."""
@@ -83,23 +56,18 @@ class _Envelope(Struct, frozen=True, kw_only=True):
     body: Raw
 
 
-def seal(
-    kind: str, body: Struct, number: int = PLAIN_FORMAT, squeezed_above: int = MAX_JSON_BYTES
-) -> bytes:
-    """Encode `body` as a sealed file of format `number`.
-
-    It is compressed if larger than `squeezed_above` bytes.
-    """
+def seal(kind: str, body: Struct, squeezed_above: int = MAX_JSON_BYTES) -> bytes:
+    """Encode `body` as a sealed file, compressed if it has more than `squeezed_above` bytes."""
     raw = msgspec.json.encode(body)
     magic = f"unbroken/{kind}"
     if len(raw) > squeezed_above and len(small := squeeze(raw)) * MAX_RATIO >= len(raw):
-        raw, number = b'"%s"' % base64.b64encode(small), max(number, SQUEEZED_FORMAT)
+        raw = b'"%s"' % base64.b64encode(small)
     return _encoded(
         _Envelope(
             magic=magic,
-            format=number,
-            min_reader=number,
-            checksum=_checksum(magic, number, number, raw),
+            format=FORMAT,
+            min_reader=FORMAT,
+            checksum=_checksum(magic, FORMAT, FORMAT, raw),
             body=Raw(raw),
         )
     )

@@ -340,7 +340,7 @@ def test_a_newer_format_is_exit_4_with_both_versions(committed: Path, tmp_path: 
     directory = tmp_path / "run"
     directory.mkdir()
     facts = Repository.open(DiskTier(str(committed))).facts
-    newer = seal("run", facts).replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99')
+    newer = seal("run", facts).replace(b'"format":8,"min_reader":8', b'"format":99,"min_reader":99')
     (directory / "run.json").write_bytes(newer)
     text = rf"run\.json: written by a newer version \(format 99, this reads <= {FORMAT}\)"
     with pytest.raises(unbroken.NewerFormat, match=text) as caught:

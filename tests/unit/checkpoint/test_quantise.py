@@ -31,10 +31,9 @@ from unbroken.checkpoint.branch import make_branch
 from unbroken.checkpoint.compact import compact
 from unbroken.checkpoint.remove import remove_lineage
 from unbroken.core.codec.planes import QUANTISED, QUANTISED_DIFFERENCE
-from unbroken.core.errors import Damaged, Fenced, NewerFormat, NoCheckpoint, Refused
+from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Refused
 from unbroken.core.journal.records import CommitEntry, Keep, Loss, Piece
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.store import sealed
 from unbroken.store.commits import quantise as module
 from unbroken.store.commits.retention import judge
 from unbroken.store.logs.log import Log, is_exact, visible
@@ -295,14 +294,6 @@ def test_I3_a_commit_that_hides_its_loss_is_damage(tmp_path: Path) -> None:
     commit = all_of(tier)[0]
     with pytest.raises(Damaged, match="holds quantised tensors, which its commit does not say"):
         Repository.open(tier).manifests(replace(commit, kind="full"))
-
-
-def test_an_older_version_refuses_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    tier = history(tmp_path / "run", 1, 2)
-    quantised(tier, keep_exact=1)
-    monkeypatch.setattr(sealed, "FORMAT", 3)
-    with pytest.raises(NewerFormat, match="format 4"):
-        Log.open(tier)
 
 
 def test_I2_retention_counts_quantised_ones_and_keeps_the_newest_exact_one(tmp_path: Path) -> None:

@@ -260,8 +260,8 @@ def test_a_newer_format_is_exit_4(run: Path, command: str) -> None:
     path = run / "run.json"
     path.write_bytes(
         path.read_bytes()
-        .replace(b'"format":1', b'"format":9')
-        .replace(b'"min_reader":1', b'"min_reader":9')
+        .replace(b'"format":8', b'"format":9')
+        .replace(b'"min_reader":8', b'"min_reader":9')
     )
     error = json_of(command, run, code=4)["error"]
     assert error["kind"] == "NewerFormat"

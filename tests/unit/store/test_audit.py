@@ -223,7 +223,7 @@ def test_every_bad_object_is_named_not_only_the_first() -> None:
 
 def test_a_newer_format_is_an_error_of_its_own() -> None:
     path = RUN.list("manifests")[0]
-    newer = RUN.read(path).replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99')
+    newer = RUN.read(path).replace(b'"format":8,"min_reader":8', b'"format":99,"min_reader":99')
     assert bad_paths(with_object(path, newer)) == [path], (
         "a commit names its manifest's bytes, so this is a change"
     )
@@ -233,7 +233,7 @@ def test_a_newer_format_is_an_error_of_its_own() -> None:
             with_object(
                 entry,
                 RUN.read(entry).replace(
-                    b'"format":1,"min_reader":1', b'"format":99,"min_reader":99'
+                    b'"format":8,"min_reader":8', b'"format":99,"min_reader":99'
                 ),
             )
         )

@@ -14,9 +14,9 @@ from tests.rigs.delta_states import expected_pieces, flipped, state, stored_byte
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, rank_state, start
 from unbroken.core.codec.planes import IDENTITY, Unpacked
-from unbroken.core.errors import Damaged, NewerFormat, Transient
+from unbroken.core.errors import Damaged, Transient
 from unbroken.core.journal.records import CommitEntry, Keep, RootRecord
-from unbroken.store import paths, sealed
+from unbroken.store import paths
 from unbroken.store.packs import loading
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.packs.loading import Chunks
@@ -117,25 +117,12 @@ def test_I2_what_a_difference_is_from_stays_when_its_own_checkpoint_goes() -> No
     )
 
 
-def test_without_encoding_everything_is_written_as_the_first_version_reads_it() -> None:
+def test_without_encoding_no_chunk_has_a_codec() -> None:
     tier = MemoryTier()
     trainer = start(tier, world_size=1)
     commit = save(trainer, 1, None)
     (manifest,) = trainer.repository.manifests(commit)
     assert {chunk.codec for chunk in manifest.chunks} == {IDENTITY}
-    assert b'"format":1' in tier.read(commit.manifests[0].path)[:80]
-    assert b'"format":1' in tier.read(paths.log_entry("main", 1))[:80]
-
-
-def test_a_reader_of_the_first_format_refuses_differences(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Exit code 4, not a checkpoint that is called damaged and condemned."""
-    tier = MemoryTier()
-    trainer = start(tier, world_size=1)
-    save(trainer, 1, None)
-    save(trainer, 2)
-    monkeypatch.setattr(sealed, "FORMAT", 1)
-    with pytest.raises(NewerFormat):
-        Repository.open(tier)
 
 
 def test_a_damaged_base_ends_those_that_need_it_and_no_other() -> None:

@@ -16,9 +16,9 @@ from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, manifest_of, rank_state, start
 from unbroken.core.codec.finite import poison
 from unbroken.core.codec.halves import RULE_FOR, halve
-from unbroken.core.errors import Damaged, NewerFormat, Unsound
+from unbroken.core.errors import Damaged, Unsound
 from unbroken.core.journal.records import Derivation, Extent, Manifest, Piece, StoredPiece
-from unbroken.store import paths, sealed
+from unbroken.store import paths
 from unbroken.store.commits.audit import verify
 from unbroken.store.copies.copying import CheckpointCopier
 from unbroken.store.logs.log import Log
@@ -286,20 +286,14 @@ def test_a_copy_that_is_none_any_more_and_one_again() -> None:
         assert ("/model/0" in sources(manifest_of(trainer.repository, commit))) == (step != 2)
 
 
-def test_older_versions_refuse_and_without_copies_nothing_is_new(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_only_a_manifest_with_copies_has_the_field_for_them() -> None:
     tier = MemoryTier()
     trainer = start(tier)
     plain = trainer.save(1, logical=[one for one in mixed() if one.piece.dtype == "float32"])
     commit = trainer.save(2, logical=mixed())
-    assert b'"format":1' in tier.read(plain.manifests[0].path)[:80]
-    assert b'"format":6,"min_reader":6' in tier.read(commit.manifests[0].path)[:80]
     assert b"derived_from" not in tier.read(plain.manifests[0].path)
-    monkeypatch.setattr(sealed, "FORMAT", 5)
+    assert b"derived_from" in tier.read(commit.manifests[0].path)
     assert load(trainer.repository, plain)
-    with pytest.raises(NewerFormat, match=r"format 6, this reads <= 5\): upgrade"):
-        Repository.open(tier).manifests(commit)
 
 
 def changed(manifest: Manifest, pointer: str, **fields: Any) -> Manifest:

@@ -18,7 +18,6 @@ from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import Extent, Manifest, Piece
 from unbroken.core.limits import CHUNK_BYTES
 from unbroken.store import sealed
-from unbroken.store.packs import layout
 from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_cut, check_manifest
 from unbroken.store.packs.parts import Part
@@ -161,7 +160,6 @@ def test_tables_of_tensors_cut_over_4096_ranks_take_less_than_a_thousandth(
     sample stands for them.
     """
     monkeypatch.setattr(sealed, "SQUEEZED_ABOVE", 0)
-    monkeypatch.setattr(layout, "_MANY_CHUNKS", 0)
     tier, size = MemoryTier(), 565_140
     repository = start(tier, world_size=4096).repository
     parts = []
@@ -210,8 +208,8 @@ def test_only_large_manifests_are_squeezed_and_they_read_the_same() -> None:
         trainer.save(1),
         trainer.save(2, logical=[part(f"/{number}", b"%d" % number) for number in range(5000)]),
     )
-    heads = [tier.read(commit.manifests[0].path, 0, 60) for commit in (small, large)]
-    assert b'"format":1,"min_reader":1' in heads[0] and b'"format":5,"min_reader":5' in heads[1]
+    files = [msgspec.json.decode(tier.read(one.manifests[0].path)) for one in (small, large)]
+    assert [type(one["body"]) for one in files] == [dict, str]
     assert large.manifests[0].size_bytes < 800_000
     again = Repository.open(tier)
     assert load(again, again.visible()[-1]) == {

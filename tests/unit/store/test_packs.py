@@ -31,7 +31,7 @@ from unbroken.store.packs.packs import (
     write_packs,
 )
 from unbroken.store.paths import new_name, pack
-from unbroken.store.sealed import SQUEEZED_FORMAT, squeeze
+from unbroken.store.sealed import squeeze
 
 NONCE = "0f" * 16
 PATH = pack(new_name(NONCE, "1" * 16))
@@ -249,19 +249,20 @@ def test_I3_of_blocks_read_at_once_nothing_is_given_after_the_first_bad_byte(
     assert len(given) <= at
 
 
-def test_a_pack_of_format_5_has_a_small_footer_and_every_changed_byte_is_found() -> None:
-    datas = [bytes([number]) * 100 for number in range(60)]
-    tier = MemoryTier()
-    refs = write_packs(tier, chunks(*datas), Origin(3, NONCE), lambda: PATH, SQUEEZED_FORMAT)
-    raw, plain = tier.read(PATH), one_pack(*datas)[0].read(PATH)
-    end = refs[59].offset + refs[59].stored_bytes
-    assert raw[end - 100 : end] == plain[end - 100 : end]
-    assert len(raw) - end < 0.7 * (len(plain) - end)
+def test_the_footer_is_compressed_and_every_changed_byte_is_found() -> None:
+    tier, refs = one_pack(*(bytes([number]) * 100 for number in range(60)))
+    raw, end = tier.read(PATH), refs[59].offset + refs[59].stored_bytes
+    assert len(raw) - end < 0.7 * len(msgspec.json.encode([*map(packed, refs.values())]))
     assert list(audit_pack(tier, PATH)) == [packed(refs[i]) for i in range(60)]
     assert b"".join(map(bytes, PackParts(tier, PATH))) == raw
     for at in (*range(64), *range(end, len(raw))):
         with pytest.raises(UnbrokenError):
             audit_pack(with_bytes(raw[:at] + bytes([raw[at] ^ 1]) + raw[at + 1 :]), PATH)
+
+
+def test_a_footer_of_equal_chunks_stays_within_the_readers_bound_on_compression() -> None:
+    tier, refs = one_pack(*[bytes(4096)] * 5000)
+    assert list(audit_pack(tier, PATH)) == [*map(packed, refs.values())]
 
 
 def test_I3_a_footer_of_format_5_that_is_no_frame_is_damage() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 import threading
 from collections.abc import Iterable
 from pathlib import Path
@@ -46,7 +47,7 @@ from unbroken.core.journal.records import CommitEntry, Manifest, ManifestRef
 from unbroken.core.ports import Buffer, arm
 from unbroken.store.logs.journal import first_chain
 from unbroken.store.repository import Repository
-from unbroken.store.sealed import seal
+from unbroken.store.sealed import FORMAT, seal
 from unbroken.store.tiers.disk import DiskTier
 
 CLOCK = StillClock()
@@ -132,7 +133,7 @@ def test_damaged_and_newer_facts_are_said_so() -> None:
     start(tier).save(10)
     with pytest.raises(Damaged, match=r"run\.json"):
         Repository.open(flipped(tier, "run.json", 150))
-    newer = seal("run", FACTS).replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99')
+    newer = seal("run", FACTS).replace(b'"format":8,"min_reader":8', b'"format":99,"min_reader":99')
     with pytest.raises(NewerFormat):
         Repository.open(with_objects(tier, {"run.json": newer}))
 
@@ -596,13 +597,11 @@ def test_a_large_state_is_written_and_read_in_little_more_memory_than_one_piece(
         assert repository.verify().ok
 
 
-@pytest.mark.parametrize(
-    ("options", "number"),
-    [({"units": 64, "clip": 2}, 1), ({"units": 65}, 7), ({"clip": 3}, 7), ({"interleave": 2}, 7)],
-)
-def test_older_versions_refuse_a_run_whose_options_they_would_ignore(
-    options: dict[str, int], number: int
-) -> None:
+def test_sealed_files_and_packs_are_written_in_the_newest_format() -> None:
     tier = MemoryTier()
-    Repository.create(tier, msgspec.structs.replace(FACTS, options=options))
-    assert msgspec.json.decode(tier.read("run.json"))["min_reader"] == number
+    start(tier).save(1)
+    sealed = ["run.json", *tier.list("runs/main/log"), *tier.list("manifests")]
+    envelopes = [msgspec.json.decode(tier.read(path)) for path in sealed]
+    headers = [struct.unpack("<II", tier.read(path, 16, 8)) for path in tier.list("packs")]
+    assert {(one["format"], one["min_reader"]) for one in envelopes} == {(FORMAT, FORMAT)}
+    assert set(headers) == {(FORMAT, FORMAT)}

@@ -19,7 +19,6 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, NewerFormat, UnbrokenError
 from unbroken.core.journal.records import LogEntry, Manifest, RunFacts
 from unbroken.core.limits import MAX_JSON_BYTES
-from unbroken.store import sealed
 from unbroken.store.sealed import MAX_RATIO, read_sealed, seal, squeeze, unseal
 
 FACTS = RunFacts(
@@ -75,7 +74,7 @@ def test_a_newer_file_is_refused_with_both_versions_and_the_remedy() -> None:
     with pytest.raises(NewerFormat):
         unseal(
             "run",
-            RAW.replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99'),
+            RAW.replace(b'"format":8,"min_reader":8', b'"format":99,"min_reader":99'),
             RunFacts,
             "run.json",
         )
@@ -196,26 +195,18 @@ def squeezed_body(frame: bytes, number: int = 5) -> bytes:
 
 
 def test_a_large_body_is_squeezed_and_comes_back() -> None:
-    plain, small = seal("run", LARGE, 2), seal("run", LARGE, 2, 10_000)
+    plain, small = seal("run", LARGE), seal("run", LARGE, 10_000)
     assert len(small) < len(plain) / 2
     assert unseal("run", small, RunFacts, "x") == unseal("run", plain, RunFacts, "x") == LARGE
-    assert b'"format":2,"min_reader":2' in plain and b'"format":5,"min_reader":5' in small
-    assert seal("run", FACTS, 1, 10_000) == RAW
+    assert seal("run", FACTS, 10_000) == RAW
     for i in range(0, len(small), 7):
         with pytest.raises(Damaged):
             unseal("run", small[:i] + bytes([small[i] ^ 1]) + small[i + 1 :], RunFacts, "x")
 
 
-def test_an_older_version_says_that_it_is_too_old_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    small = seal("run", LARGE, 1, 10_000)
-    monkeypatch.setattr(sealed, "FORMAT", 4)
-    with pytest.raises(NewerFormat):
-        unseal("run", small, RunFacts, "x")
-
-
 def test_what_would_be_squeezed_too_well_stays_as_it_is() -> None:
     body = RunFacts(run_id="r", created="now", options={"a": "0" * 10_000_000})
-    assert len(seal("run", body, 1, 1000)) > 10_000_000
+    assert len(seal("run", body, 1000)) > 10_000_000
 
 
 def test_I3_a_squeezed_body_that_lies_is_damage_before_memory_is_set_aside() -> None:

@@ -106,7 +106,7 @@ class Finding(Struct, frozen=True):
 
     def record(self, step: int) -> EventRecord:
         """Return the journal's event."""
-        # Older releases read the grade from the phrase.
+        # The format requires this phrase, which `of_record` and the views of a run rely on.
         reason = f"{INEXACT_RESUME}: {self.reason}" if self.is_inexact else self.reason
         kind = DIVERGED if self.is_inexact else UNCHECKED
         return kind.record(step, {"reason": reason, "evidence": self.evidence.value})

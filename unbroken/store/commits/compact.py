@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from unbroken.core.codec.items import ITEM_BYTES
-from unbroken.core.codec.planes import IDENTITY, encode
+from unbroken.core.codec.planes import encode
 from unbroken.core.errors import Damaged, Fenced
 from unbroken.core.journal.records import (
     ChunkRef,
@@ -45,7 +45,6 @@ from unbroken.store.packs.index import reindexed
 from unbroken.store.packs.loading import Chunks
 from unbroken.store.packs.manifests import check_cut, kind_of_manifests, load_manifest
 from unbroken.store.packs.packs import ALIGN_BYTES, Chunk, Origin, read_stored
-from unbroken.store.sealed import ENCODED_FORMAT, PLAIN_FORMAT
 
 ChunkAddress = tuple[str, int]
 """A chunk's pack and offset."""
@@ -252,9 +251,7 @@ class Compactor:
         chunks = progress.track(
             "Copying chunks", self._chunks(plan), len(plan.copied) + len(plan.whole)
         )
-        new = self._writing.store(
-            chunks, origin, ENCODED_FORMAT if _has_codecs(plan) else PLAIN_FORMAT
-        )
+        new = self._writing.store(chunks, origin)
         failpoint("compact.copied")
         places = [*plan.copied, *plan.whole]
         moved = {places[number]: ref for number, ref in new.items()}
@@ -336,10 +333,6 @@ def _joined(sets: Iterable[set[ChunkAddress]]) -> list[set[ChunkAddress]]:
                 group_of |= dict.fromkeys(other, group)
         group_of |= dict.fromkeys(one, group)
     return list({id(group): group for group in group_of.values()}.values())
-
-
-def _has_codecs(plan: Plan) -> bool:
-    return bool(plan.whole) or any(ref.codec != IDENTITY for ref in plan.copied.values())
 
 
 def _place(ref: ChunkRef) -> ChunkAddress:

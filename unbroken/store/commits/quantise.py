@@ -54,7 +54,6 @@ from unbroken.store.packs.packs import Chunk, ChunkPosition, Origin
 from unbroken.store.packs.parts import AnyPart, LatePart, Part
 from unbroken.store.packs.shard_reader import ShardReader
 from unbroken.store.packs.shards import is_dcp_index, tensor_of, tensor_pointer
-from unbroken.store.sealed import QUANTISED_FORMAT
 
 LINKS = 24
 """The longest delta chain of quantised weights.
@@ -344,7 +343,6 @@ class _Quantising(Encoder):
     the writer asks for them.
     """
 
-    format = QUANTISED_FORMAT
     is_parallel = False  # reading the next piece discards the chunks of this one
 
     def __init__(

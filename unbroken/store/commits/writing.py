@@ -13,8 +13,6 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from unbroken.core.codec.digest import digest
-from unbroken.core.codec.lossy import LOSSY
-from unbroken.core.codec.planes import IDENTITY
 from unbroken.core.errors import Permanent, Transient, Unsound
 from unbroken.core.journal.records import (
     CheckpointIndex,
@@ -40,15 +38,7 @@ from unbroken.store.packs.packs import Chunk, Origin, in_packs, write_pack, writ
 from unbroken.store.packs.parallel_packs import write_in_parallel
 from unbroken.store.packs.parts import FINE, AnyPart, Part
 from unbroken.store.pipeline import cpu_threads, side_by_side
-from unbroken.store.sealed import (
-    DERIVED_FORMAT,
-    ENCODED_FORMAT,
-    INDEXED_FORMAT,
-    PLAIN_FORMAT,
-    QUANTISED_FORMAT,
-    SQUEEZED_FORMAT,
-    seal,
-)
+from unbroken.store.sealed import seal
 
 PARALLEL_BYTES = 16 << 20
 """From this size on chunks are hashed, encoded and written in several threads."""
@@ -145,13 +135,11 @@ class ShareWriter:
 
         return self._keep(make, hold, origin)
 
-    def store(self, chunks: Iterator[Chunk], origin: Origin, number: int) -> dict[int, ChunkRef]:
+    def store(self, chunks: Iterator[Chunk], origin: Origin) -> dict[int, ChunkRef]:
         """Durably write chunks of existing checkpoints to new packs. An error leaves no files."""
         hold = Hold(0, origin.generation)
         try:
-            return write_packs(
-                self._tier, chunks, origin, lambda: self._new_pack(hold, origin), number
-            )
+            return write_packs(self._tier, chunks, origin, lambda: self._new_pack(hold, origin))
         except BaseException:
             # No commit will ever name these packs, so delete them after any kind of error.
             self._delete(hold.own)
@@ -234,7 +222,7 @@ class ShareWriter:
     ) -> ManifestRef:
         path = paths.manifest(manifest.step, manifest.generation, self._name(origin), manifest.node)
         check(manifest, path)
-        raw = seal("manifest", manifest, _format_of(manifest), sealed.SQUEEZED_ABOVE)
+        raw = seal("manifest", manifest, sealed.SQUEEZED_ABOVE)
         with self._lock:
             hold.own.add(path)
         self._tier.create(path, [raw])
@@ -286,13 +274,6 @@ class _ChunkWriter:
         self._new_pack = new_pack
         self.pace: Callable[[], None] | None = None
         self._bases: dict[int, Located | None] = {}
-        self._format = (
-            SQUEEZED_FORMAT
-            if layout.is_fine
-            else PLAIN_FORMAT
-            if encoder is None
-            else encoder.format
-        )
 
     def write_missing(self) -> None:
         """Write the chunks that are not durable yet."""
@@ -339,24 +320,10 @@ class _ChunkWriter:
 
     def _write_pack(self, path: str, chunks: Iterator[Chunk]) -> None:
         for number, ref in write_pack(
-            self._tier, path, map(self._paced, chunks), self._origin, self._format
+            self._tier, path, map(self._paced, chunks), self._origin
         ).items():
             self.found[number] = Located(ref, self._bases.get(number))
         self.packs.add(path)
-
-
-def _format_of(manifest: Manifest) -> int:
-    if manifest.partial is not UNSET:
-        return INDEXED_FORMAT
-    if any(stored.derived_from is not UNSET for stored in manifest.pieces):
-        return DERIVED_FORMAT
-    if any(chunk.codec in LOSSY for chunk in manifest.chunks):
-        return QUANTISED_FORMAT
-    return (
-        PLAIN_FORMAT
-        if all(chunk.codec == IDENTITY for chunk in manifest.chunks)
-        else ENCODED_FORMAT
-    )
 
 
 def _manifest(

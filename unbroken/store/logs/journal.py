@@ -29,10 +29,13 @@ from unbroken.core.journal.records import Digest, JournalLine, Record
 from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES
 from unbroken.core.ports import Buffer, SystemClock, Tier, failpoint
 from unbroken.store import paths
-from unbroken.store.sealed import BROKEN_INPUT, PLAIN_FORMAT, check_format
+from unbroken.store.sealed import BROKEN_INPUT, check_format
 from unbroken.store.tiers.disk import DiskTier
 
 _MAGIC = "unbroken/journal"
+_FORMAT = 1
+"""Journals have had no other format."""
+
 _BLOCK_BYTES = 1 << 20
 _MAX_WAITING_BYTES = 64 << 20
 """A journal that cannot be written buffers this much. Commits then stop until the next start."""
@@ -356,11 +359,11 @@ def _before_zeros(tier: Tier, path: str, size_bytes: int) -> int:
 
 
 def _header_line(lineage: str, generation: int, nonce: str) -> bytes:
-    checksum = _header_checksum(PLAIN_FORMAT, PLAIN_FORMAT, lineage, generation, nonce)
+    checksum = _header_checksum(_FORMAT, _FORMAT, lineage, generation, nonce)
     header = _Header(
         magic=_MAGIC,
-        format=PLAIN_FORMAT,
-        min_reader=PLAIN_FORMAT,
+        format=_FORMAT,
+        min_reader=_FORMAT,
         lineage=lineage,
         generation=generation,
         nonce=nonce,

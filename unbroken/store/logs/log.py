@@ -16,8 +16,6 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from msgspec import UNSET
-
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import Damaged, Transient
 from unbroken.core.journal.records import (
@@ -35,17 +33,7 @@ from unbroken.core.journal.records import (
 from unbroken.core.limits import LOG_SUMMARY_EVERY
 from unbroken.core.ports import Clock, Tier, failpoint
 from unbroken.store import paths
-from unbroken.store.sealed import (
-    EARLY_FORMAT,
-    ENCODED_FORMAT,
-    INDEXED_FORMAT,
-    PLAIN_FORMAT,
-    QUANTISED_FORMAT,
-    SHARDED_FORMAT,
-    read_bounded,
-    seal,
-    unseal,
-)
+from unbroken.store.sealed import read_bounded, seal, unseal
 
 RECENT_GENERATIONS = 16
 """Each entry repeats this many generations, so that a lost generation entry does no harm."""
@@ -258,7 +246,7 @@ class Log:
         """
         for _ in range(_MAX_LOST_SLOTS):
             line = self._line(make(self.state), writer, clock)
-            raw = seal("log", line, _format_of(line))
+            raw = seal("log", line)
             failpoint("store.log.before_create")
             try:
                 self.tier.create(self._path(line.n), [raw])
@@ -434,25 +422,6 @@ class Log:
 
     def _path(self, n: int) -> str:
         return paths.log_entry(self.lineage, n)
-
-
-def _format_of(line: LogEntry) -> int:
-    """Return the lowest format that supports every commit in the entry and its summary."""
-    commits = (line.summary.commits if line.summary is not None else ()) + (
-        (line.entry,) if isinstance(line.entry, CommitEntry) else ()
-    )
-    if any(commit.point.early for commit in commits):
-        return EARLY_FORMAT
-    formats = {
-        "full": PLAIN_FORMAT,
-        "incremental": ENCODED_FORMAT,
-        "sharded": SHARDED_FORMAT,
-        "quantised": QUANTISED_FORMAT,
-    }
-    return max(
-        (formats[commit.kind] if commit.indexed is UNSET else INDEXED_FORMAT for commit in commits),
-        default=PLAIN_FORMAT,
-    )
 
 
 def _check_line(line: LogEntry, n: int, path: str) -> None:

@@ -28,7 +28,6 @@ from unbroken.store.logs.log import Key
 from unbroken.store.packs.chains import Located, locate
 from unbroken.store.packs.loading import Chunks
 from unbroken.store.packs.packs import Chunk, ChunkPosition, chunk_leaves
-from unbroken.store.sealed import ENCODED_FORMAT
 
 MAX_DEPTH = 8
 """Default limit on a delta chain. Reading its last chunk reads all of them."""
@@ -127,11 +126,9 @@ class Encoder:
     Unreadable bases are not used.
 
     A `remembered` base is copied and then verified, so concurrent changes cannot enter a chain. On
-    a mismatch it is read from storage. `format` is the pack format required. If `is_parallel`,
-    several threads may encode at once.
+    a mismatch it is read from storage. If `is_parallel`, several threads may encode at once.
     """
 
-    format = ENCODED_FORMAT
     is_parallel = True
 
     def __init__(

@@ -29,9 +29,6 @@ from unbroken.store.pipeline import side_by_side
 BATCH_BYTES = 8 << 20
 """What one thread hashes at a time."""
 
-_MANY_CHUNKS = 1000
-"""Above this many chunks, averaging less than a leaf, pack footers are compressed."""
-
 
 def is_large(size_bytes: int) -> bool:
     """Return True if a piece of this size gets chunks of its own."""
@@ -78,8 +75,7 @@ class Layout:
     Iterating yields each distinct chunk once, in order, and starts afresh each time.
 
     Afterwards, `pieces` has each piece's location and `faults` the distinct findings of `look`.
-    `is_fine` is True if the chunk tables are large. With `derive`, exact half-precision copies of
-    float32 pieces get no chunks.
+    With `derive`, exact half-precision copies of float32 pieces get no chunks.
     """
 
     def __init__(
@@ -99,12 +95,6 @@ class Layout:
             part.size_bytes for parts in (logical, *per_rank.values()) for part in parts
         )
         self._parts = list(_in_order(logical, per_rank))
-        many = sum(
-            -(-part.size_bytes // self._grain.own_bytes(part.size_bytes))
-            for _, part in self._parts
-            if is_large(part.size_bytes)
-        )
-        self.is_fine = many > _MANY_CHUNKS and self.size_bytes < many * LEAF_BYTES
         self._reset()
 
     def __iter__(self) -> Iterator[Chunk]:

@@ -37,7 +37,7 @@ from unbroken.store.paths import is_named_after, nonce_hex
 from unbroken.store.pipeline import side_by_side
 from unbroken.store.sealed import (
     BROKEN_INPUT,
-    PLAIN_FORMAT,
+    FORMAT,
     SQUEEZED_FORMAT,
     check_format,
     squeeze,
@@ -130,22 +130,15 @@ def chunk_leaves(data: Buffer) -> list[bytes]:
 
 
 def write_packs(
-    tier: Tier,
-    chunks: Iterator[Chunk],
-    origin: Origin,
-    new_path: Callable[[], str],
-    number: int = PLAIN_FORMAT,
+    tier: Tier, chunks: Iterator[Chunk], origin: Origin, new_path: Callable[[], str]
 ) -> dict[int, ChunkRef]:
     """Write all chunks durably, in packs of about PACK_BYTES, and return their locations by index.
 
     Holds one chunk at a time.
-
-    `number` is the packs' format. Encoded chunks need sealed.ENCODED_FORMAT, and footers are
-    compressed from SQUEEZED_FORMAT on.
     """
     refs: dict[int, ChunkRef] = {}
     for group in in_packs(chunks):
-        refs |= write_pack(tier, new_path(), group, origin, number)
+        refs |= write_pack(tier, new_path(), group, origin)
     return refs
 
 
@@ -164,14 +157,14 @@ def in_packs(chunks: Iterable[Chunk]) -> Iterator[Iterator[Chunk]]:
 
 
 def write_pack(
-    tier: Tier, path: str, chunks: Iterable[Chunk], origin: Origin, number: int
+    tier: Tier, path: str, chunks: Iterable[Chunk], origin: Origin
 ) -> dict[int, ChunkRef]:
     """Write one pack durably, and return the locations of its chunks by index."""
     refs: dict[int, ChunkRef] = {}
 
     def parts() -> Iterator[Buffer]:
         header = _HEADER.pack(
-            _MAGIC, number, number, origin.generation, bytes.fromhex(nonce_hex(origin.nonce))
+            _MAGIC, FORMAT, FORMAT, origin.generation, bytes.fromhex(nonce_hex(origin.nonce))
         )
         yield header
         offset = len(header)
@@ -194,9 +187,7 @@ def write_pack(
             yield data
             offset += len(data)
             progress.advance(chunk.num_raw, "bytes")
-        raw = msgspec.json.encode(footer)
-        if number >= SQUEEZED_FORMAT:
-            raw = squeeze(raw)
+        raw = squeeze(msgspec.json.encode(footer))
         yield raw
         yield _TRAILER.pack(offset, len(raw), _digest(header, raw), _END)
 

@@ -8,7 +8,7 @@ from unbroken.core.journal.inexact import Finding, is_inexact
 from unbroken.training.own_loops.findings import ResumeFindings
 
 
-def test_an_older_release_reads_only_a_measured_or_known_change_as_inexact():
+def test_only_a_measured_or_known_change_has_the_phrase_that_the_format_requires():
     findings = Finding.differed("a"), Finding.changed("b"), Finding.suspected("c")
     records = [finding.record(3) for finding in findings]
     assert [one.name for one in records] == ["diverged", "diverged", "unchecked"]
