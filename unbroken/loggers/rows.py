@@ -8,13 +8,13 @@ journals whose steps a sink already has are skipped.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterator
 from typing import Any
 
 from msgspec import Struct
 
 from unbroken.core.codec import metrics
+from unbroken.core.codec.losses import from_bits
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.journal.events import METRICS
@@ -197,8 +197,8 @@ class _Reader:
 
     def _loss(self, record: StepRecord) -> float:
         try:
-            return float(struct.unpack(">d", bytes.fromhex(record.loss))[0])
-        except (ValueError, struct.error):
+            return from_bits(record.loss)
+        except ValueError:
             raise Damaged(
                 self._path, f"step {record.step}: {record.loss!r} are not the bits of a loss"
             ) from None

@@ -7,7 +7,6 @@ thinned to the minimum, median and maximum of each stretch of steps, so that spi
 from __future__ import annotations
 
 import math
-import struct
 from array import array
 from collections.abc import Mapping
 
@@ -16,6 +15,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from unbroken.core.codec import metrics
+from unbroken.core.codec.losses import from_bits
 from unbroken.core.journal.events import METRICS
 from unbroken.core.journal.records import BeginRecord, EventRecord, Record, StepRecord
 
@@ -215,6 +215,6 @@ def columns(points: Points, first: float, last: float, count: int) -> NDArray[np
 
 def _loss(record: StepRecord) -> float:
     try:
-        return float(struct.unpack(">d", bytes.fromhex(record.loss))[0])
-    except (ValueError, struct.error):
+        return from_bits(record.loss)
+    except ValueError:
         return math.nan

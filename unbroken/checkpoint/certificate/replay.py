@@ -10,13 +10,12 @@ a recorded root is verified by that root, and any other by all losses up to it.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from msgspec import Struct
 
-from unbroken.core.codec.losses import NO_LOSS
+from unbroken.core.codec.losses import NO_LOSS, from_bits
 from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import (
     BeginRecord,
@@ -215,8 +214,8 @@ def parted(ours: StepRecord, theirs: StepRecord) -> Parted | None:
 def _loss(step: StepRecord) -> str:
     """Format a loss together with its bits."""
     try:
-        value = struct.unpack(">d", bytes.fromhex(step.loss))[0]
-    except (ValueError, struct.error):
+        value = from_bits(step.loss)
+    except ValueError:
         return step.loss
     return "not reported" if step.loss == NO_LOSS else f"{value!r} (bits {step.loss})"
 

@@ -38,5 +38,8 @@ def bits(value: float) -> str:
 
 
 def from_bits(text: str) -> float:
-    """Invert `bits`."""
-    return float(struct.unpack(">d", bytes.fromhex(text))[0])
+    """Invert `bits`. Raises ValueError for any other text."""
+    try:
+        return float(struct.unpack(">d", bytes.fromhex(text))[0])
+    except struct.error as error:
+        raise ValueError(str(error)) from None

@@ -217,8 +217,13 @@ def address_towards(host: str) -> str:
 
     Sends no packet.
     """
-    if is_loopback(host) or own_addresses(host):
-        return host
+    return host if is_loopback(host) or own_addresses(host) else source_address(host)
+
+
+def source_address(host: str) -> str:
+    """Return the local address from which `host` is reached, or this host's name if there is no
+    route. Sends no packet.
+    """
     with contextlib.suppress(OSError, UnicodeError):
         for family, kind, _, _, address in socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM):
             with contextlib.suppress(OSError), socket.socket(family, kind) as probe:

@@ -7,7 +7,6 @@ cost does not grow with the job.
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import socket
 from collections.abc import Mapping
@@ -15,7 +14,7 @@ from collections.abc import Mapping
 import psutil
 from msgspec import Struct
 
-from unbroken.core.host.hosts import is_loopback
+from unbroken.core.host.hosts import is_loopback, source_address
 from unbroken.health.network.links import WINDOW, Link, is_unusual, judge, rank
 from unbroken.health.network.probe import Probe, ProbeListener, measure
 from unbroken.health.network.routes import Routes
@@ -61,7 +60,7 @@ class Prober:
             for one in found
             if one.family == socket.AF_INET and one.netmask and not is_loopback(one.address)
         }
-        primary = "127.0.0.1" if is_loopback(master) else _source_address(master)
+        primary = "127.0.0.1" if is_loopback(master) else source_address(master)
         # Node 0's name resolves to loopback here, but not on the other nodes.
         if is_loopback(primary) and not is_loopback(master):
             primary = master
@@ -168,18 +167,6 @@ class Prober:
             and any(ipaddress.ip_address(address) in network for network in self._networks.values())
         ]
         return [
-            Link(index, one, self._names.get(_source_address(one), "default"))
+            Link(index, one, self._names.get(source_address(one), "default"))
             for one in [primary, *shared][:MAX_LINKS_PER_PEER]
         ]
-
-
-def _source_address(host: str) -> str:
-    """Return the local address from which `host` is reached, or this host's name if there is no
-    route. Sends no packet.
-    """
-    with contextlib.suppress(OSError, UnicodeError):
-        family, kind, _, _, address = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as route:
-            route.connect(address)
-            return str(route.getsockname()[0])
-    return socket.gethostname()

@@ -7,7 +7,6 @@ step. `unbroken prune` without rules applies those of the job's last start.
 from __future__ import annotations
 
 import math
-import struct
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
@@ -15,6 +14,7 @@ from itertools import islice
 import msgspec
 
 from unbroken.core.codec import metrics
+from unbroken.core.codec.losses import from_bits
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.journal.events import METRICS, RETENTION
 from unbroken.core.journal.records import (
@@ -102,8 +102,8 @@ class _Reading:
     def _take(self, record: Record) -> None:
         if isinstance(record, StepRecord) and self._metric == "loss":
             # A line without a valid loss gives no value. `certify` reports it.
-            with suppress(ValueError, struct.error):
-                self.values[record.step] = struct.unpack(">d", bytes.fromhex(record.loss))[0]
+            with suppress(ValueError):
+                self.values[record.step] = from_bits(record.loss)
         elif isinstance(record, EventRecord) and record.name == METRICS.name:
             value = metrics.decode(record.facts).get(self._metric)
             if isinstance(value, float | int):

@@ -31,6 +31,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from unbroken.compat.python import parse_time
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, Permanent, Refused
@@ -279,13 +280,17 @@ class CheckpointCopier:
         missing = self._missing_generations()
         if not missing:
             return
-        entries, newest = self._generation_entries(), newest_number(self.destination.state)
+        logged, newest = logged_generations(self.source), newest_number(self.destination.state)
         for generation in self.source.state.generations:
             if generation in missing:
                 # The source's log may have lost the entry. Its table of generations still has the
                 # generation, which is all that is known then.
-                entry = entries.get(generation.number) or GenerationEntry(
-                    generation=generation, source="disk" if generation.number else "fresh"
+                entry = (
+                    logged[generation].entry
+                    if generation in logged
+                    else GenerationEntry(
+                        generation=generation, source="disk" if generation.number else "fresh"
+                    )
                 )
                 self._append_unless_present(partial(self._new_generation, entry=entry))
                 failpoint("copying.followed")
@@ -489,17 +494,6 @@ class CheckpointCopier:
             name_of(self.source.tier if self.is_restore else self.destination.tier),
         )
 
-    def _generation_entries(self) -> dict[int, GenerationEntry]:
-        """Read the source's whole log, and return each generation's entry by its number."""
-        entries: dict[int, GenerationEntry] = {}
-
-        def see(line: LogEntry) -> None:
-            if isinstance(line.entry, GenerationEntry):
-                entries.setdefault(line.entry.generation.number, line.entry)
-
-        self.source.audit(see)
-        return entries
-
     def _new_generation(self, state: LogState, entry: GenerationEntry) -> GenerationEntry:
         """Return the entry if it may be appended to the destination's log `state`, or raise."""
         self._require_same_history(state)
@@ -590,6 +584,25 @@ def resumable_from_copy(local: LogState, copy: LogState) -> list[CommitEntry]:
     )
     in_copy = {key_of(commit) for commit in visible(copy)}
     return [commit for commit in reversed(visible(merged)) if key_of(commit) in in_copy]
+
+
+class LoggedGeneration(NamedTuple):
+    """A generation's entry, and the entry's position in the log."""
+
+    position: int
+    entry: GenerationEntry
+
+
+def logged_generations(log: Log) -> dict[Generation, LoggedGeneration]:
+    """Read the whole log, and return each generation's entry with its position."""
+    logged: dict[Generation, LoggedGeneration] = {}
+
+    def see(line: LogEntry) -> None:
+        if isinstance(line.entry, GenerationEntry):
+            logged.setdefault(line.entry.generation, LoggedGeneration(line.n, line.entry))
+
+    log.audit(see)
+    return logged
 
 
 def is_plausible(tier: Tier, commit: CommitEntry) -> bool:

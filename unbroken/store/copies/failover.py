@@ -11,8 +11,6 @@ fences older writers (I6): their next write fails. Only its `source` field diffe
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from msgspec.structs import replace
 
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused
@@ -21,7 +19,6 @@ from unbroken.core.journal.records import (
     Entry,
     Generation,
     GenerationEntry,
-    LogEntry,
     LogState,
     PruneEntry,
     Writer,
@@ -29,20 +26,18 @@ from unbroken.core.journal.records import (
 from unbroken.core.ports import Clock, Nonces
 from unbroken.store import paths
 from unbroken.store.commits.lineages import is_begun, lineage_names, require_unmarked
-from unbroken.store.copies.copying import is_plausible, require_not_ahead, size_of
+from unbroken.store.copies.copying import (
+    is_plausible,
+    logged_generations,
+    require_not_ahead,
+    size_of,
+)
 from unbroken.store.logs.journal import clone_journal, durable_head
 from unbroken.store.logs.log import Log, branch_of, key_of, newest_generation, reach, visible
 from unbroken.store.tiers.choose import name_of
 
 _PROMOTION_SOURCE = "failover"
 """The `source` of a promotion's generation entry. It is stored."""
-
-
-class _LoggedGeneration(NamedTuple):
-    """A generation's entry, and the entry's position in the log."""
-
-    position: int
-    entry: GenerationEntry
 
 
 def promote(log: Log, *, writer: Writer, clock: Clock, nonces: Nonces) -> CommitEntry:
@@ -87,7 +82,7 @@ def require_not_promoted(copy: Log, origin: Log) -> None:
 def is_promoted(copy: Log) -> bool:
     """Return True if the copy has been promoted, and no job has resumed from it since."""
     newest = newest_generation(copy.state)
-    logged = _generation_entries(copy)
+    logged = logged_generations(copy)
     return newest in logged and logged[newest].entry.source == _PROMOTION_SOURCE
 
 
@@ -131,7 +126,7 @@ def keep_as_branch(source: Log, old: Log, name: str, *, writer: Writer, clock: C
     tier = old.tier
     head = old.head
     diverged = _generations_only_in(old, source)
-    logged = _generation_entries(old)
+    logged = logged_generations(old)
     if old.damage or len(logged) < len(old.state.generations):
         raise Refused(
             f"The log of {name_of(tier)} is damaged. Replicate to an empty location instead."
@@ -220,7 +215,7 @@ def _generations_only_in(log: Log, other: Log) -> list[Generation]:
 def _unseen_promotion(log: Log, other: Log) -> Generation | None:
     """Return the first promotion in `log` that `other` lacks."""
     unknown = _generations_only_in(log, other) if other.state.generations else []
-    logged = _generation_entries(log) if unknown else {}
+    logged = logged_generations(log) if unknown else {}
     return next(
         (
             generation
@@ -229,15 +224,3 @@ def _unseen_promotion(log: Log, other: Log) -> Generation | None:
         ),
         None,
     )
-
-
-def _generation_entries(log: Log) -> dict[Generation, _LoggedGeneration]:
-    """Read the whole log, and return each generation's entry with its position."""
-    logged: dict[Generation, _LoggedGeneration] = {}
-
-    def see(line: LogEntry) -> None:
-        if isinstance(line.entry, GenerationEntry):
-            logged.setdefault(line.entry.generation, _LoggedGeneration(line.n, line.entry))
-
-    log.audit(see)
-    return logged
