@@ -281,3 +281,16 @@ def test_grouped_digits_and_totals_in_telemetry(tmp_path):
         '```\ntime,node,x,y\n1,a,61.5,"1,200"\n2,a,\uff16\uff12,3\nTotal,,123.5,"1,203"\n```\n'
     )
     assert read_table(path).to_numpy().tolist() == [["a", 1, 61.5, 1200], ["a", 2, 62, 3]]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Failures in March\n\nTime Stamp;Host Name\n2025-03-01;007\n",
+        "Time:,Node:\n2025-03-01,007\n",
+        "time,host_name,host\n2025-03-01,other,007\n",
+    ],
+)
+def test_the_titles_of_time_and_node_may_have_spaces_and_punctuation(tmp_path, text):
+    (path := tmp_path / "failures.csv").write_text(text)
+    assert read_table(path).to_numpy().tolist() == [["007", 1740787200]]

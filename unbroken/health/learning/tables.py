@@ -21,7 +21,16 @@ from unbroken.health.learning.times import AmbiguousTimes, TimeUnit, to_unix_sec
 from unbroken.health.records import MIB
 
 MAX_FILE_BYTES = 512 * MIB
-ALIASES = {"timestamp": "time", "host": "node", "hostname": "node", "failure": "failed"}
+COLUMNS = {
+    "time": "time",
+    "timestamp": "time",
+    "node": "node",
+    "host": "node",
+    "hostname": "node",
+    "failure": "failed",
+}
+"""The column that each accepted title gives."""
+
 NOT_READINGS = {
     "time",
     "node",
@@ -77,9 +86,9 @@ def read_table(
         raw = raw.reset_index(drop=not any(raw.index.names)).rename(
             columns=lambda name: "_".join(str(name).lower().split())
         )
-        raw = raw.rename(
-            columns={alias: name for alias, name in ALIASES.items() if name not in raw}
-        )
+        for spelling in (str, column_key):  # "host" wins over "Host name"
+            found = {title: COLUMNS.get(spelling(title), title) for title in raw.columns}
+            raw = raw.rename(columns={old: new for old, new in found.items() if new not in raw})
         if "time" not in raw or "node" not in raw or raw.columns.has_duplicates:
             raise ValueError(
                 "the first row must name distinct columns, including time and node; found "
@@ -107,13 +116,12 @@ def _read_csv(path: Path) -> pd.DataFrame:
     # The recorder may be in the middle of a row.
     if re.fullmatch(r"(telemetry|failure|error)-\d{8}\.csv", path.name):
         text = text.rpartition("\n")[0]
-    names = ALIASES | {"node": "node", "time": "time"}
-    header = find_header(text[:MIB].split("\n"), names, ("node", "time"))
+    header = find_header(text[:MIB].split("\n"), COLUMNS, ("node", "time"))
     first, _, body = text.split("\n", header.skipped if header else 0)[-1].partition("\n")
     separator = header.delimiter if header else delimiters(first)[0]
     options = {"sep": separator, "skipinitialspace": True, "low_memory": False}
     titles = header.titles if header else ()
-    keys = {title: str for title in titles if names.get(column_key(title)) in ("node", "time")}
+    keys = {title: str for title in titles if COLUMNS.get(column_key(title)) in ("node", "time")}
     totals = rf'[{separator}" ]*(?:{TOTALS}):?"?{re.escape(separator)}'
     body = re.sub(rf"(?m)^((?:{NO_ROW}|{totals}).*|{re.escape(first)})$", "", body)
     body = _without_thousands_marks(body, separator)
