@@ -29,6 +29,7 @@ Bits = npt.NDArray[np.uint32]
 
 
 def _to_bfloat16(bits: Bits) -> Words:
+    # Add just under half of the last kept bit, and 1 more if that bit is set, so ties go to even.
     rounded = bits >> np.uint32(16)
     rounded &= np.uint32(1)
     rounded += np.uint32(0x7FFF)

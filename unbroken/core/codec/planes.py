@@ -10,7 +10,8 @@ Deltas are integer differences of bit patterns, zigzag-encoded so that small one
 bytes. The entropy of a sample selects the codec. Planes rarely repeat, so zstd's match search is
 minimised unless a trial shows that it helps.
 
-Scratch memory is three times the chunk.
+The older chunk is the *base*, and `width` is the size of one number in bytes. Scratch memory is
+three times the chunk.
 """
 
 from __future__ import annotations
@@ -250,7 +251,7 @@ def _sample(data: Buffer, width: int) -> Numbers:
 
 
 def _choose(sample: Numbers, base: Numbers | None, width: int) -> tuple[int, float]:
-    """Return the best codec and its estimated compression ratio."""
+    """Return the best codec, and its estimated output as a share of the raw size."""
     if not len(sample):
         return IDENTITY, 1.0
     ways = (PLANES,) if base is None else (PLANES, DIFFERENCE, XOR)
@@ -312,9 +313,7 @@ def _split(
 
 
 def _fold(z: Numbers, t: Numbers) -> None:
-    """Zigzag-encode in place, so that small differences of either sign become small unsigned
-    numbers.
-    """
+    """Zigzag-encode `z` in place: 0, -1, 1, -2 become 0, 1, 2, 3. `t` is scratch memory."""
     signed = f"<i{z.itemsize}"
     np.right_shift(z.view(signed), 8 * z.itemsize - 1, out=t.view(signed))
     np.left_shift(z, 1, out=z)
@@ -330,6 +329,7 @@ def _unfold(z: Numbers, t: Numbers) -> None:
 
 
 def _plane(plane: npt.NDArray[np.uint8], level: int, room: Room) -> tuple[int, Buffer]:
+    """Return a plane's mode and bytes. A trial on its middle decides whether match search pays."""
     if len(plane) and plane[0] == plane[-1] and plane.min() == plane.max():
         return _CONSTANT, plane[:1].tobytes()
     sample = _sample(plane.data, 1)

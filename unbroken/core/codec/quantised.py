@@ -5,10 +5,14 @@
     each: codec u8, bytes u64, as `core.codec.planes` makes it
 
 Each block of 128 values is scaled to the range of the code and rounded to FP8 (e4m3) or to an
-integer of 8, 7, 4 or 3 bits. Weights are quantised as deltas from the previous decoded checkpoint,
-so errors do not accumulate. Second moments are quantised as square roots, or deltas of roots: zero
-stays zero and positive values stay positive, because optimizers divide by them. Other tensors are
-quantised directly.
+integer of 8, 7, 4 or 3 bits. That choice is the *scheme*, and a rounded value is a *code*. The
+*domain* says what is rounded:
+
+- For weights, the difference from the *base*, which is the previous checkpoint as it decodes.
+  Errors therefore do not accumulate.
+- For second moments, the square root, or the difference of the roots. Zero stays zero and positive
+  values stay positive, because optimizers divide by them.
+- For other tensors, the plain value.
 
 NaN, infinities, negative values under a root and values that would overflow are stored exactly.
 `bound` is the largest error in the output of `restore`; negative zero may become zero. Only
@@ -124,11 +128,11 @@ def quantise(
         if parts
         else np.empty(0, np.int64)
     )
-    steps = np.diff(exact, prepend=0).astype("<u8")
+    gaps = np.diff(exact, prepend=0).astype("<u8")
     sections = [
         (b"".join(part.scales.tobytes() for part in parts), scale_type.itemsize),
         (b"".join(_packed(part.codes, scheme).tobytes() for part in parts), 1),
-        (steps.tobytes(), 8),
+        (gaps.tobytes(), 8),
         (raw[exact].tobytes(), width),
     ]
     head = _HEAD.pack(
@@ -172,7 +176,7 @@ def restore(stored: Buffer, dtype: str, size_bytes: int, base: Buffer | None = N
     num_codes = sum(-(-slab // 2) if scheme in _NIBBLES else slab for slab in slabs)
     scales_raw, at = _read_section(view, at, sum(-(-slab // BLOCK) for slab in slabs) * scale_bytes)
     codes, at = _read_section(view, at, num_codes)
-    steps, at = _read_section(view, at, num_exact * 8)
+    gaps, at = _read_section(view, at, num_exact * 8)
     exact, at = _read_section(view, at, num_exact * width)
     _require_end(view, at)
     scales = np.frombuffer(scales_raw, f"<f{scale_bytes}").astype(np.float64)
@@ -193,7 +197,7 @@ def restore(stored: Buffer, dtype: str, size_bytes: int, base: Buffer | None = N
             some, blocks, None if old is None else old[start : start + slab], way
         )
         code_at += length
-    places = np.cumsum(np.frombuffer(steps, "<u8"))
+    places = np.cumsum(np.frombuffer(gaps, "<u8"))
     if num_exact and ((places >= count).any() or (places[1:] <= places[:-1]).any()):
         raise ValueError("places of exact elements that do not ascend within the tensor")
     out[places.astype(np.int64)] = np.frombuffer(exact, f"<u{width}")
@@ -209,6 +213,8 @@ def domain_in(stored: Buffer) -> Domain:
 
 
 class _Part(NamedTuple):
+    """One encoded slab. `exact` has the indexes of the elements that must be stored exactly."""
+
     scales: npt.NDArray[np.floating]
     codes: Codes
     exact: npt.NDArray[np.int64]
@@ -274,9 +280,10 @@ def _scale_type(
 
 
 def _scales(rounded: Floats, way: _Way) -> Floats:
-    """Return each block's maximum over the largest code.
+    """Return each block's scale: its largest magnitude divided by the largest code.
 
-    It is nonzero for a nonzero block and does not shrink in float32.
+    The scale is nonzero for a nonzero block. It is raised by 2^-22 of itself, so that rounding it
+    to float32 cannot make it too small.
     """
     blocks = np.pad(np.abs(rounded), (0, -len(rounded) % BLOCK)).reshape(-1, BLOCK)
     most = blocks.max(axis=1)
@@ -313,6 +320,7 @@ def _decode(codes: Codes, scales: Floats, old: planes.Numbers | None, way: _Way)
     elif way.scheme not in _NIBBLES:
         numbers = codes.view(np.int8).astype(np.float64)
     else:
+        # Extend the sign of a 4-bit code.
         numbers = ((codes ^ 8).astype(np.int16) - 8).astype(np.float64)
     with np.errstate(all="ignore"):
         numbers *= np.repeat(scales, BLOCK)[: len(codes)]

@@ -64,7 +64,7 @@ def memory_limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:
     """Like `limits`, for the memory alone, which a training process reads again and again."""
     folders = list(_upwards(*_groups(root, membership)["memory"]))
     memory = [found for found in map(_memory, folders) if found is not None]
-    if len(folders) == 1 and (granted := _granted_memory(folders[0])):
+    if len(folders) == 1 and (granted := _granted_memory(folders[0])):  # as under enroot
         memory.append(granted)
     return Limits(
         memory_bytes=min((limit for limit, _ in memory), default=None),
@@ -115,6 +115,7 @@ def _groups(root: str, membership: str) -> dict[str, tuple[str, str]]:
 @functools.lru_cache(4)
 def _parse_groups(root: str, membership: str) -> dict[str, tuple[str, str]]:
     mine = {name: (root, "/") for name in ("memory", "cpu", "pids")}
+    # A line such as "4:memory:/job" is of version 1, and wins over "0::/job" of version 2.
     for line in membership.splitlines():
         number, _, rest = line.partition(":")
         controllers, _, group = rest.partition(":")

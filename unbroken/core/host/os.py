@@ -362,7 +362,7 @@ def exiting_code(pid: int) -> int | None:
     if len(fields) <= _STAT_EXIT_STATUS or not int(fields[_STAT_FLAGS]) & _PF_EXITING:
         return None
     status = int(fields[_STAT_EXIT_STATUS])
-    return -(status & 0x7F) or status >> 8
+    return -(status & 0x7F) or status >> 8  # the negated signal, or else the code
 
 
 def reaped_code(fd: int) -> int | None:
@@ -497,7 +497,7 @@ def map_pages(memory: memoryview) -> None:
 
 def available_memory_bytes() -> int:
     """Return the memory available without swapping, within the container's limit if there
-    is one.
+    is one. The share of the memory above `USABLE_MEMORY` does not count.
     """
     total, available = host_memory_bytes()
     container = memory_limits()

@@ -55,7 +55,12 @@ class _Mapping(NamedTuple):
 
 
 class _Watched(NamedTuple):
-    """A range, its file or "", and what `_stamp_of` and `_hash_edges` gave at the beginning."""
+    """A range, as it was when the watch began.
+
+    Attributes:
+        path, stamp: The mapped file or "", and that file's inode, size and times.
+        edges: A hash of the range's ends, which lie in pages that are not protected.
+    """
 
     span: range
     path: str

@@ -23,10 +23,10 @@ _ESTABLISHED = 1
 
 _HEADER = struct.Struct("=IHHII")
 _REQUEST = struct.Struct("=BBBxI48x")
-_SOCKET_INODE = struct.Struct("=68xI")
-_PEER = struct.Struct("=B2xB20x16s")
+_SOCKET_INODE = struct.Struct("=68xI")  # the last field of `inet_diag_msg`
+_PEER = struct.Struct("=B2xB20x16s")  # its family, retransmissions and remote address
 _ATTRIBUTE = struct.Struct("=HH")
-_ACKED_AND_RECEIVED = struct.Struct("=120xQQ")
+_ACKED_AND_RECEIVED = struct.Struct("=120xQQ")  # the byte counts in `tcp_info`
 
 
 def tcp_bytes(pids: Iterable[int]) -> dict[int, int]:

@@ -30,6 +30,7 @@ def describe_sample(trace: TracebackType | None) -> str:
         if frame.f_code.co_filename.endswith("/torch/utils/data/_utils/fetch.py"):
             indices = frame.f_locals.get("possibly_batched_index")
             return _named(_index_of_item(frames[depth:])) or _named(indices)
+    # The main process raises a worker's error again in `ExceptionWrapper.reraise`.
     if frames and frames[-1].f_code.co_filename.endswith("/torch/_utils.py"):
         return getattr(frames[-1].f_locals.get("self"), _ATTRIBUTE, "")
     return ""

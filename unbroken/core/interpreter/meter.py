@@ -48,7 +48,7 @@ class CostMeter(threading.local):
         result = work()
         self.snapshots_s += COST_CLOCK.monotonic() - began_s
         if self.began_s is not None:
-            self.began_s += COST_CLOCK.thread_time() - cpu_s
+            self.began_s += COST_CLOCK.thread_time() - cpu_s  # or the hook would count it again
         return result
 
     def add(self, seconds: float) -> None:

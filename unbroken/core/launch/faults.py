@@ -5,9 +5,9 @@
 `at` in that generation at `step` or later. It is first logged to the file `UNBROKEN_FAULT_LOG`,
 from which detection and recovery times are measured.
 
-"drain" is not a failpoint: it fires while the agent persists the snapshot and the rank is in its
-next forward pass. The action "preempt" sends SIGTERM to the launcher, or to the rank if there is
-none, as a scheduler would.
+The place "drain" is not a failpoint, and has nothing to do with draining a node. Its fault fires
+while the agent writes a snapshot to storage and the rank is in its next forward pass. The action
+"preempt" sends SIGTERM to the launcher, or to the rank if there is none, as a scheduler would.
 
 The action "flip" changes one bit of `target` and lets the process continue. A flip of "gradients"
 takes effect in the next backward pass, so plan it at "step.forward" or "step.backward". A flip does
@@ -151,7 +151,8 @@ def read_strikes(path: str) -> list[Struck]:
 class Injector:
     """Injects the faults of one rank and generation.
 
-    `phase` returns the agent's state, "idle" or "draining".
+    `phase` returns the agent's state: "idle", or "draining" while it writes a snapshot. The rank's
+    step and generation are `position[0]` and `position[1]`.
     """
 
     def __init__(
@@ -166,7 +167,7 @@ class Injector:
         self._pending = list(faults)
         self._passes: Counter[Fault] = Counter()
         self._flip = flip
-        self._frozen: set[Fault] = set()
+        self._frozen: set[Fault] = set()  # the "drain" faults whose snapshot has been taken
         self._log = log
         self._clock = clock or SystemClock()
         self._phase = phase

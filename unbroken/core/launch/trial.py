@@ -1,7 +1,8 @@
 """The request that `unbroken check` passes to an unmodified script, in an environment variable.
 
 The check tests whether the script resumes exactly. A *trial* is one short run of the script in a
-scratch folder, and a copy of that folder stands for a kill at that step.
+scratch folder. A copy of that folder after a step stands for a kill at that step. Here a *cut* is a
+step after which `--loops` ends a long epoch early, and not a set of snapshots.
 """
 
 from __future__ import annotations

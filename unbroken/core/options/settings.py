@@ -193,6 +193,7 @@ def find_file() -> str | None:
     parents = [folder]
     while os.path.dirname(parents[-1]) != parents[-1]:
         parents.append(os.path.dirname(parents[-1]))
+    # Outside a Git repository, only the working directory is searched.
     roots = [
         number
         for number, parent in enumerate(parents)

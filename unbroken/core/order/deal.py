@@ -60,7 +60,7 @@ class Report(Struct, frozen=True, array_like=True):
 class View(NamedTuple):
     """Who takes part in training, as of a launcher attempt.
 
-    With the generation and the step, its name is the fencing token.
+    `lost` holds ranks. Together with the generation and the step, `str(view)` is the fencing token.
     """
 
     attempt: int
@@ -180,8 +180,10 @@ def approximate_deal(reports: Sequence[Report], num_units: int, replica_size: in
 
 
 def _droppable(reports: Sequence[Report], missing: set[int], num_units: int) -> set[int]:
-    """Return the missing units that only lost ranks were to compute, unless nothing would remain or
-    the failed step was applied.
+    """Return the missing units that only lost ranks were to compute.
+
+    The result is empty if no unit would remain, or if the ranks with state are at different steps.
+    Some of those have applied the failed step, so it counts as done (see `donors`).
     """
     if len({report.step for report in reports} - {NO_STATE}) > 1:
         return set()

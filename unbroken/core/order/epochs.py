@@ -2,7 +2,8 @@
 
 Skipping removes samples without moving the others. Skipped ids are located in each epoch with the
 inverse permutation (0.03 us each) and sorted. A binary search then maps an index among the
-remaining samples to its position.
+remaining samples to its *place*, the position in the epoch's full order. If the samples at places 1
+and 2 are skipped, the indexes 0, 1 and 2 have the places 0, 3 and 4.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ class Epochs:
         self.shuffle = shuffle
         self.length = num_samples - len(skips)
         self._skips = skips
+        # The last results of `_kept_before` and `_look_up`, each with the epoch that it is for.
         self._before: tuple[int, NDArray[np.int64]] = (-1, np.empty(0, dtype=np.int64))
         self._ahead = (-1, 0, np.empty(0, dtype=np.int64), np.empty(0, dtype=np.int64))
 

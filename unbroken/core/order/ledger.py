@@ -55,7 +55,11 @@ def unit_digest(ids: NDArray[np.int64]) -> str:
 
 UNKNOWN_PART = "0" * 8
 UNKNOWN_UNIT = 4 * UNKNOWN_PART
-"""Zeros stand for what a short step has not computed: a digest's last three quarters, or all."""
+"""Zeros stand for a digest, or a quarter of one, that a step has not computed.
+
+Under `--loops`, the first quarter is of the batch, and the others are of the random generators and
+the state (`PartedDigest` in `training/recomputed.py`). Most steps compute only the first.
+"""
 
 
 def units_differ(first: Sequence[str], second: Sequence[str]) -> bool:

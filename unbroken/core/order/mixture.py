@@ -49,7 +49,7 @@ class Interleaving:
                 f"shares must be at least 1 each and at most {MAX_SHARES} together, not "
                 f"{list(shares)!r:.100}"
             )
-        self._below = [0]
+        self._below = [0]  # element k is the sum of the shares before data set k
         for share in shares:
             self._below.append(self._below[-1] + share)
         self._seed = seed
@@ -85,6 +85,7 @@ class Interleaving:
             return np.full(num, low, dtype=np.int16)
         middle, left, both, phase = self._split(low, high)
         num_before, rest = divmod(start * left + phase, both)
+        # after[i] counts how many of the first i positions go left.
         after = (rest + np.arange(num + 1, dtype=np.int64) * left) // both
         goes_left = after[1:] > after[:-1]
         num_left = int(after[-1]) if num else 0

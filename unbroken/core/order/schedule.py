@@ -1,9 +1,11 @@
 """Plan which partial sums the ranks of a sharded model exchange.
 
-`Run` sums gradients along the fixed tree of `tree.py`. With U units and W ranks, a step has ceil(U
-/ W) rounds, and a rank computes at most one unit in each. The ranks of a replica compute
-consecutive units in a round, so their gradients merge into a few nodes of the tree, of which each
-rank keeps only its shard.
+`Run` sums gradients along the fixed tree of `tree.py`. Here a *node* is a partial sum in that tree,
+a machine is a *host*, and a *replica* is the ranks that together hold one copy of the model.
+
+With U units and W ranks, a step has ceil(U / W) *rounds*, and a rank computes at most one unit in
+each. The ranks of a replica compute consecutive units in a round, so their gradients merge into a
+few nodes, of which each rank keeps only its shard.
 
 Ranks exchange in stages, nearest first. In a stage, each member splits its sums among the members
 and merges what it receives:
@@ -53,7 +55,8 @@ class Schedule:
         world_size: Replicas times shards.
         shards: Ranks per replica.
         per_host: Consecutive ranks that share a host.
-        interleave: See `blocks`. Defaults to `shards`, which needs the least memory.
+        interleave: How many consecutive ranks take their units in turn (see `blocks`). Defaults to
+            `shards`, which needs the least memory.
         dealt: The units of each rank, instead of the regular blocks. A unit that no rank has counts
             as zero.
     """
@@ -84,6 +87,7 @@ class Schedule:
 
     def senders(self, stage: Stage, rank: int, number: int) -> list[list[Node]]:
         """Return the nodes that each member of the group of `rank` sends in round `number`."""
+        # Replicas exchange only in the last round, and then send the sums of all rounds.
         rounds = range(number if stage in self.shard_stages else 0, number + 1)
         return [self._cover(member, stage.stride, rounds) for member in stage.members(rank)]
 
@@ -136,6 +140,7 @@ def ranks_per_host(hosts: Sequence[Sequence[int]], degree: int = 1) -> int:
         hosts: The global ranks of each host.
         degree: Tensor-parallel ranks per data-parallel rank.
     """
+    # Each run of consecutive ranks on a host must end at a multiple of the result.
     run = math.gcd(*(rank + 1 for ranks in hosts for rank in ranks if rank + 1 not in ranks))
     return run // degree if run % degree == 0 else 1
 

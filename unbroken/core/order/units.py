@@ -74,8 +74,12 @@ def _check_count(name: str, value: int, most: int) -> None:
 
 
 class _Share(NamedTuple):
-    """One dataset's part of a stream range: its own positions (`walk`), and their indices in the
-    range (`turns`; None means all).
+    """The samples that one data set contributes to a range of the stream.
+
+    Attributes:
+        part: The index of the data set.
+        walk: The samples' positions in that data set's own order.
+        turns: A mask of their places in the range. None means all.
     """
 
     part: int
@@ -92,9 +96,12 @@ class SampleOrder:
     `epochs=None` never ends; otherwise (one data set only) the last global batch may be short and
     its units uneven, possibly empty. Cost per sample: 0.5 us, in a mixture 0.6 us, in large units.
 
-    With `drop_last` True or False no batch spans two epochs, and an epoch's incomplete last batch
-    is dropped or kept. Epochs that are added by `extended` begin with a new batch too, so that the
-    earlier steps stay as they were.
+    With `drop_last=None`, a batch may span two epochs. With True or False, each epoch begins with a
+    new batch, and its incomplete last batch is dropped or kept. Epochs that are added by `extended`
+    begin with a new batch too, so that the earlier steps stay as they were.
+
+    The stream thus has two *stretches*. In the first, of `total` samples, batches follow each other
+    across epochs. In the second, each epoch has `steps_per_epoch` steps. Either may be empty.
     """
 
     def __init__(
@@ -128,7 +135,7 @@ class SampleOrder:
         self.global_batch: int = global_batch
         self.units = units
         self._base_step = 0  # the last step before `resized`
-        self._base_batch = (0, 0)
+        self._base_batch = (0, 0)  # the positions at which that step and the next one begin
         self.seed = check_seed(seed)
         self.shuffle = shuffle
         self.epochs = epochs
@@ -204,7 +211,10 @@ class SampleOrder:
         return start + index * size, start + min((index + 1) * size, length)
 
     def _first_stretch(self, total: int) -> tuple[int, int]:
-        """Return the step and the position after which every epoch begins with a new batch."""
+        """Return the last step of the first stretch, and the position at which that stretch ends.
+
+        If `resized` was called within a later epoch, the stretch lasts to the end of that epoch.
+        """
         length, start = self.walks[0].length, self._base_batch[1]
         end = max(total, -(-start // length) * length)
         full, rest = divmod(end - start, self.global_batch)

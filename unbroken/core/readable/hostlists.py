@@ -25,6 +25,7 @@ def expand_hosts(text: str) -> list[str]:
 def hosts_in_cell(text: str) -> list[str]:
     """Like `expand_hosts`, for a table's cell, which may also hold one name in any form."""
     entries = _ENTRY.findall(text)
+    # Spaces separate names only if each word has a letter and a digit, as in "gpu1 gpu2".
     are_names = all(re.search(r"[^\W\d]", entry) and re.search(r"\d", entry) for entry in entries)
     if not are_names and not _GROUP.search(text):  # "Node 7" and "1,024" are one name each
         entries = re.split(r"(?<=[^\W\d]) *[,;] *", text)

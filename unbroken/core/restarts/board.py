@@ -45,13 +45,17 @@ class Waiting(Struct, frozen=True, kw_only=True):
 class Board(Struct, frozen=True, kw_only=True):
     """What a job waits for, and which devices, nodes and parts of unbroken it does without.
 
-    It is the state at the Unix time `time_s`. `excluded` has the moves whose parts are out of the
-    job, and `step_downs` the parts of unbroken that it does without. `missing` names the
-    nodes with ranks that are silent or have exited, by index. A job `is_restarting` from the end of
-    a round until the next one's training loop. While it `lacks_coordinator`, the run's lease and
-    journal are those of an earlier launch, or of a node 0 that has lost its ranks.
-    `stopped_by` names the signal that has ended the launch, because the journal has a stop only if
-    workers were training then. `unprotected` says why an attached job has no run.
+    Attributes:
+        time_s: The Unix time of this state.
+        excluded: The moves whose devices or nodes are out of the job.
+        step_downs: The parts of unbroken that the job does without.
+        missing: The nodes with ranks that are silent or have exited, by index.
+        is_restarting: True from the end of a round until the next one's training loop.
+        lacks_coordinator: The run's lease and journal are outdated. They are those of an earlier
+            launch, or of a node 0 that has lost its ranks.
+        stopped_by: The signal that has ended the launch. The journal has a stop only if workers
+            were training then.
+        unprotected: Why an attached job has no run.
     """
 
     time_s: float = 0.0

@@ -63,6 +63,7 @@ class Devices(Struct, frozen=True):
         names = after_moves(self.names, moves, launcher, has_fixed_order=self.has_fixed_order)
         if self.has_fixed_order:
             return replace(self, names=names)
+        # A device that has lost its rank with `stays_visible` is listed after those with ranks.
         last_moves = {move.part.device: move for move in moves if move.part.launcher == launcher}
         idle = [
             name for name, move in last_moves.items() if move.stays_visible and name not in names
@@ -89,7 +90,7 @@ class Devices(Struct, frozen=True):
 def after_moves(
     names: tuple[str, ...], moves: Sequence[Move], launcher: str, *, has_fixed_order: bool = False
 ) -> tuple[str, ...]:
-    """Return a node's devices as the moves leave them.
+    """Return the devices of the node with this `launcher`, as the moves leave them.
 
     A spare takes the replaced device's position, so no other rank moves.
 

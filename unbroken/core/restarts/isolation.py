@@ -2,12 +2,17 @@
 
 For example, rank 3 fails twice on one GPU, so it gets a spare. If it then trains, that GPU stays
 set aside. These are pure functions of the failure history, and the restart policy calls
-`investigate`. A *part* or *place* is a device or a node, and a *streak* is a series of failures
-without progress between them.
+`investigate`.
+
+- A *part* or *place* is a device or a node.
+- A *streak* is a series of failures without progress between them.
+- A *case* is the failures that may have the same cause as the last one.
+- A failure has *followed* a move if it has occurred again outside the part that the rank left.
+- The job is *stuck* if the last two failures of the case are in one streak.
 
 A rank's data and random numbers do not depend on where it runs, so a move changes no bit. A failure
 that stays with a device or node is that part's. One that moves with the rank is the script's, the
-data's or an outage. An error that proves a part broken only makes the experiment unnecessary.
+data's or an outage. No experiment is needed if the error itself proves that a part is broken.
 """
 
 from __future__ import annotations
@@ -135,7 +140,6 @@ def investigate(history: Sequence[Failure], room: Room, *, may_exchange: bool) -
         # A new error right after an exchange may be caused by it, as with data on a node's own
         # disk.
         return Finding(undone=exchanges if last.kind in ("script", "data") else (), is_open=True)
-    # The job is stuck if it has made no progress since the previous failure of this case.
     is_stuck = any(one is case[-2] for one in streak)
     is_settled = _is_settled(followed, last, room, is_stuck=is_stuck)
     if not is_settled and (
@@ -150,7 +154,9 @@ def investigate(history: Sequence[Failure], room: Room, *, may_exchange: bool) -
 def _case(history: Sequence[Failure], streak_length: int) -> list[Failure]:
     """Return the failures that may have the last one's cause, oldest first.
 
-    While training advances, they must follow each other.
+    They are on the last one's node index, and have its place or its symptom. Within the last
+    streak, other failures may lie between them. Before it, the first other failure ends the case,
+    as does one of another rank or one that is older than `REMEMBER_S`.
     """
     last, found = history[-1], []
     for age, failure in enumerate(reversed(history)):
@@ -195,7 +201,10 @@ def _stayed(streak: Sequence[Failure], room: Room) -> tuple[HardwarePart, str] |
 
 
 def _proof(failure: Failure, *, is_doubted: bool) -> tuple[HardwarePart, str] | None:
-    """Return the part that a test or the error itself shows to be at fault, and the evidence."""
+    """Return the part that a test or the error itself shows to be at fault, and the evidence.
+
+    `is_doubted` means that the error has followed a move, so that only a test counts.
+    """
     assert failure.place is not None
     if failure.failed_test:
         return failure.place, failure.failed_test
@@ -248,7 +257,8 @@ def _experiment(
 ) -> Move | None:
     """Choose where the rank runs next: on a spare, else in exchange with another rank.
 
-    A smaller job is the last resort.
+    A smaller job is the last resort. No part in `tried` is chosen. `may_be_device` and
+    `may_be_node` say which part the failures so far are enough to suspect.
     """
     last, place = case[-1], case[-1].place
     assert place is not None

@@ -74,7 +74,11 @@ def _after_step_down(before: Failure, last: Failure) -> Ruling | None:
 
 
 def _is_cleared(alike: Sequence[Failure]) -> bool:
-    """Return True if the last of these failures has also occurred without its suspect."""
+    """Return True if the last of these failures has also occurred without its suspect.
+
+    Either a step down of that part has not helped, or the suspicion was only a guess, and the same
+    step has also failed without a suspect.
+    """
     last = alike[-1]
     assert last.suspect is not None
     if any(one.takes_back == last.suspect.part for one in alike):

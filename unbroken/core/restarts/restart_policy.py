@@ -1,7 +1,17 @@
 """Decide what follows a failure: a restart, a move of its rank, a wait or the end.
 
 The leader calls `decide` after each failed attempt. It is a pure function of the failure history.
-It asks `own_errors.py` whether unbroken is to blame, and `isolation.py` whether the hardware is.
+It asks these questions in order:
+
+1. Is unbroken to blame (`own_errors.py`)?
+2. Would any restart fail in the same way? Then stop.
+3. May the stopped workers still hold the device memory that was lacking? Then pause.
+4. May a *part*, that is a device or node, be to blame (`isolation.py`)? Then move the rank.
+5. Is it an outage of the storage, the network or a service? Then try again, with growing pauses.
+6. Does the same error keep recurring? Then skip its step, or stop.
+7. Is `max_restarts` used up? Then stop. Otherwise restart.
+
+A *streak* is a series of failures without progress between them.
 """
 
 from __future__ import annotations
@@ -119,8 +129,8 @@ def decide(
 ) -> Verdict:
     """Decide what to do after the last failure in `history`.
 
-    `now_s` uses the clock of `Failure.at_s`. `step_downs` are the parts of unbroken that the failed
-    start has left out.
+    `now_s` uses the clock of `Failure.at_s`. `room` says where the rank could move to. `step_downs`
+    are the parts of unbroken that the failed start has left out.
     """
     if not history:
         return Verdict("done", "all workers ended by themselves")
@@ -145,8 +155,8 @@ def _decide(now_s: float, history: Sequence[Failure], options: Options, room: Ro
         return waiting
 
     used, _ = _spent(history, room.moves)
-    # An error of ours has its own experiment, and two at once would prove nothing.
     may_exchange = used <= options.max_restarts
+    # An error of ours has its own experiment, and two at once would prove nothing.
     found = Finding() if last.suspect else investigate(history, room, may_exchange=may_exchange)
     if found.move is not None and options.max_restarts:
         reason = f"{what}; {found.move.outcome}"
@@ -269,7 +279,7 @@ def _wait(history: Sequence[Failure], options: Options) -> Verdict | None:
 def _outage(streak: Sequence[Failure]) -> list[Failure]:
     """Return the failures that belong to an outage.
 
-    Once one has begun, some attempts only see their peers go.
+    Once one has begun, a lost peer or a timeout counts too, because some attempts see only that.
     """
     found: list[Failure] = []
     for failure in streak:
@@ -367,8 +377,10 @@ def _is_hopeless(failure: Failure, options: Options) -> bool:
 
 
 def _spent(history: Sequence[Failure], moves: Sequence[Move]) -> tuple[int, float]:
-    """Return the number of restarts since the last new commit, and the time of the first failure
-    since.
+    """Count the restarts since the last new commit, and return the time of the first of them.
+
+    These failures do not count: those of an outage after its first, those for memory that stopped
+    workers have held, and those on parts that have left the job.
     """
     retries = {id(failure) for streak in streaks(history) for failure in _outage(streak)[1:]}
     retries.update(*map(_lacks_of_held_memory, streaks(history)))

@@ -45,7 +45,8 @@ class Copy(Struct, frozen=True):
     def has_rank(self, rank: int, world_size: int, host: str) -> bool:
         """Return True if a process group at `host` spans all copies, and this one has `rank`.
 
-        In a sweep, each copy has a group of its own instead.
+        `host` is the group's MASTER_ADDR. In a hyperparameter sweep, each copy has a group of its
+        own instead.
         """
         per_copy, rest = divmod(world_size, self.count)
         if self.count == 1 or rest or per_copy < 1 or rank // per_copy != self.index:

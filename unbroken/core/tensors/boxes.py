@@ -56,7 +56,8 @@ def _whole(shape: tuple[int, ...]) -> Box:
 def flat_range(shape: Sequence[int], start: int, end: int) -> list[Box]:
     """Return the boxes that hold elements [start, end) of a tensor in C order.
 
-    There are at most two per dimension.
+    There are at most two per dimension. For the shape (4, 10), the elements [7, 32) are the end of
+    row 0, the whole rows 1 and 2, and the start of row 3.
     """
     if start >= end:
         return []
@@ -82,6 +83,7 @@ def coalesce(boxes: Iterable[Box]) -> list[Box]:
     found = list(boxes)
     num_dims = len(found[0].shape) if len(found) > 1 else 0
     for d in reversed(range(num_dims)):
+        # A line is the boxes that differ only in dimension d. Its neighbours are merged.
         lines: dict[tuple[int, ...], list[Box]] = {}
         for box in sorted(found):
             line = lines.setdefault(
@@ -118,6 +120,7 @@ def misfit(region: Box, boxes: Iterable[Box]) -> str:
     if volume > region.volume:
         return f"its shards overlap: they hold {volume} elements, expected {region.volume}"
     if dims:
+        # Sweep along one dimension. Only the boxes that have not ended yet can overlap the next.
         along = max(range(dims), key=lambda d: len({box.offsets[d] for box in found}))
         found.sort(key=lambda box: box.offsets[along])
         open_boxes: list[Box] = []
