@@ -27,7 +27,8 @@ MAX_PORTS_PER_ADAPTER = 4
 class Port(NamedTuple):
     """A port and its place in the network.
 
-    `adapter` is the system image GUID, and `subnet` the LID of the subnet manager.
+    `adapter` identifies the network card by its system image GUID, and `subnet` the network by the
+    address (LID) of its subnet manager.
     """
 
     device: Device
@@ -40,7 +41,7 @@ class Port(NamedTuple):
 def classify(ports: Sequence[Port]) -> list[Device]:
     """Return the ports' devices, with `link_required` and their group of peers."""
     models = Counter(port.device.name for port in ports)
-    functions = Counter(port.adapter for port in ports)
+    num_ports = Counter(port.adapter for port in ports)
     has_infiniband = not all(port.is_ethernet for port in ports)
     disabled_rails = _disabled_rails([port for port in ports if not port.is_ethernet])
     for port in ports:
@@ -49,19 +50,20 @@ def classify(ports: Sequence[Port]) -> list[Device]:
         port.device.put("link_required", is_rail if port.is_ethernet else is_in_use)
         # One chip serves compute, storage (two ports) and NVSwitch management (four ports), each at
         # its own rate.
-        port.device.peer_group = f"{port.subnet} {functions[port.adapter] if port.adapter else 1}"
+        port.device.peer_group = f"{port.subnet} {num_ports[port.adapter] if port.adapter else 1}"
     return [port.device for port in ports]
 
 
 def _disabled_rails(ports: Sequence[Port]) -> set[str]:
     """Return the ports of the adapters that have none enabled, or fewer than most equal adapters.
 
-    A second port that is disabled on most equal adapters is only unused, and is not returned.
+    Only sets of at least `MIN_INFINIBAND_RAILS` equal adapters are examined. A second port that is
+    disabled on most of them is only unused, and is not returned.
     """
-    functions = Counter(port.adapter for port in ports)
+    num_ports = Counter(port.adapter for port in ports)
     adapters: dict[str, list[Port]] = {}
     for port in ports:
-        has_own_guid = port.adapter and functions[port.adapter] <= MAX_PORTS_PER_ADAPTER
+        has_own_guid = port.adapter and num_ports[port.adapter] <= MAX_PORTS_PER_ADAPTER
         adapters.setdefault(port.adapter if has_own_guid else port.device.id, []).append(port)
     equals: dict[tuple[str | None, int], list[list[Port]]] = {}
     for adapter in adapters.values():

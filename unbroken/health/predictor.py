@@ -209,7 +209,7 @@ def _limits(device: Device) -> Iterator[Finding]:
     values = dict(device.values)
     if values.get("throttle_power_brake") or values.get("throttle_hw_thermal"):
         values.pop("throttle_hw_slowdown", None)  # its cause is reported instead
-    if _is_only_worn_or_hot(values):
+    if _is_only_worn_or_hot(values):  # such a drive is suspect, and `LIMITS` would call it failing
         values.pop("smart_failed", None)  # smartctl derives it from the warning
         if int(values.pop("critical_warning")) & NVME_TEMPERATURE:
             yield Finding(
@@ -264,6 +264,7 @@ def _is_only_worn_or_hot(values: dict[str, float]) -> bool:
 
 
 def _thermal_margin(values: dict[str, float]) -> float | None:
+    """Return the degrees that are left below the device's limit, or None without a reading."""
     if "temp_margin_c" in values or "temp_c" not in values:
         return values.get("temp_margin_c")
     return (values.get("slowdown_temp_c") or DEFAULT_TEMP_LIMIT_C) - values["temp_c"]
@@ -383,6 +384,7 @@ def _below_best(
     share: float = 1,
     at_least: float = 0,
 ) -> Iterator[Finding]:
+    """Report the devices below `share` of the best reading, or of `at_least` if that is higher."""
     best = max([at_least, *(value for _, value in readings)])
     for device_id, value in readings:
         if value < best * share:

@@ -110,6 +110,7 @@ class Recorder:
         )
 
     def _rotate(self, needed_bytes: int) -> Path:
+        """Delete the oldest files until `needed_bytes` more fit, and return the next one's path."""
         segments = self._files("telemetry")
         for segment in segments:
             needed_bytes += segment.stat().st_size

@@ -250,6 +250,7 @@ def _may_be_same(one: Device, other: Device) -> bool:
 
 
 def _join(preferred: dict[str, float], other: dict[str, float]) -> dict[str, float]:
+    """Combine two sources' readings. For a fault or a link's state, the worse reading wins."""
     values = other | preferred
     for name in preferred.keys() & other.keys():
         if name in FAULTS:

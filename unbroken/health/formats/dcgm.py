@@ -115,6 +115,7 @@ def _add_gpu(sample: Sample, name: str, metrics: list[tuple[str, dict[str, str],
     for indicator, names in FIELDS.items():
         for field in filter(fields.__contains__, names):
             readings = [fields[field][""]] if "" in fields[field] else list(fields[field].values())
+            # Memory (FB) is summed over the MIG instances. For other fields, the first one counts.
             is_per_instance = field.startswith("FB_") and "blank" not in readings
             device.put(
                 indicator,

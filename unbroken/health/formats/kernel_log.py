@@ -1,8 +1,9 @@
 """Find hardware errors in dmesg, /dev/kmsg, syslog, journalctl and Fabric Manager output, and in
 the complaints of vendor tools.
 
-Pass the lines of one log to a `LogParser`. It classifies NVIDIA's error codes with `xids.py`, and
-other messages with `log_rules.py`.
+Pass the lines of one log to a `LogParser`. An *Xid* is the error code of an NVIDIA GPU, as in
+"NVRM: Xid (PCI:0000:9b:00): 79, ...", and an *SXid* that of an NVSwitch. The parser classifies
+these with `xids.py`, and other messages with `log_rules.py`. A *stamp* is a line's time.
 """
 
 from __future__ import annotations

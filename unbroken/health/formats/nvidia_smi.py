@@ -127,7 +127,7 @@ def parse_text(text: str) -> Sample:
     """Parse `nvidia-smi -q`, or sections of it."""
     header: dict[str, str] = {}
     gpus: list[dict[str, str]] = []
-    parents: list[tuple[int, str]] = []
+    parents: list[tuple[int, str]] = []  # the indent and the name of each enclosing heading
     is_excerpt = not re.search(GPU_LINE, text, re.M)
     for line in filter(str.strip, text.expandtabs(4).splitlines()):
         # An excerpt from grep has no GPU lines. A heading that repeats then begins the next GPU.
@@ -154,6 +154,7 @@ def parse_csv(text: str) -> Sample:
 
     Of several rows for one GPU, the last counts.
     """
+    # The substitution turns a decimal comma into a point.
     rows = [
         {_path(column): re.sub(r"^(\d+),(\d\d?)\b", r"\1.\2", cell) for column, cell in row.items()}
         for row in table_rows(text)
@@ -277,6 +278,7 @@ def _device(index: int, fields: dict[str, str]) -> Device:
 def _put_state(
     device: Device, indicator: str, good_values: dict[str, str], fields: dict[str, str]
 ) -> None:
+    """Set a flag of `STATES` if one of its fields has a bad value. "N/A" decides nothing."""
     found = [
         (value, good)
         for pattern, good in good_values.items()

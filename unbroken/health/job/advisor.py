@@ -53,7 +53,7 @@ def read_risks(directory: str, lineage: str, now_s: float) -> tuple[Risk, ...]:
         return ()
     risks = []
     for verdict in health.nodes:
-        if verdict.node not in health.links:
+        if verdict.node not in health.links:  # only the nodes that report have an entry there
             continue
         daily = verdict.daily_risk(now_s)
         if daily > BASE_RISK:

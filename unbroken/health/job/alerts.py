@@ -52,7 +52,8 @@ def decide(
 ) -> tuple[Alert | None, AlertHistory]:
     """Return the alert that is due, if any, and the new history.
 
-    A problem that meets the rate limit is reported later if it lasts.
+    A problem is *widespread* if many nodes have it, and otherwise *isolated*. New isolated problems
+    are reported first. One that the rate limit holds back is reported later if it lasts.
     """
     current = dict.fromkeys((problem.key for problem in problems), now_s)
     seen_s = {

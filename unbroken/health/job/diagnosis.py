@@ -96,6 +96,7 @@ def bad_links(reports: Sequence[NodeReport]) -> Iterator[Problem]:
         for link in report.links
         if link.is_degraded and link.peer in names
     ]
+    # Each degraded link is filed under both of its ends, by (node index, interface, direction).
     ends: dict[tuple[int, str, str], dict[int, Link]] = defaultdict(dict)
     for receiver, link in degraded:
         ends[receiver, link.interface, "from"][link.peer] = link

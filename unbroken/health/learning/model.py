@@ -56,7 +56,8 @@ class Model(msgspec.Struct, dict=True):
     """A trained model, stored as JSON. `trees` is in LightGBM's text format.
 
     It predicts a failure within `horizon_s`, and alarms from the probability `threshold` on.
-    `slope` and `intercept` calibrate the trees' log-odds.
+    `slope` and `intercept` calibrate the trees' log-odds, which are also called *margins*. Only the
+    rows after the time `trained_until` are used to evaluate it.
     """
 
     format: Literal[1]

@@ -123,6 +123,7 @@ def _read_csv(path: Path) -> pd.DataFrame:
     titles = header.titles if header else ()
     keys = {title: str for title in titles if COLUMNS.get(column_key(title)) in ("node", "time")}
     totals = rf'[{separator}" ]*(?:{TOTALS}):?"?{re.escape(separator)}'
+    # Blank out comments, rows of totals and repetitions of the header.
     body = re.sub(rf"(?m)^((?:{NO_ROW}|{totals}).*|{re.escape(first)})$", "", body)
     body = _without_thousands_marks(body, separator)
     return pd.read_csv(
@@ -137,6 +138,7 @@ def _without_thousands_marks(body: str, separator: str) -> str:
     """
 
     def cell(before: str, mark: str, after: str) -> str:
+        """Return the pattern of a whole cell with one `mark` between two groups of digits."""
         quote = '"' if mark == separator else ""
         start, end = rf'(?m)(?<![^{separator}\n"])', rf'(?![^{separator}\n"])'
         return f"{start}{quote}({before}){re.escape(mark)}({after}){quote}{end}"
@@ -172,6 +174,7 @@ def _seconds(column: pd.Series, unit: TimeUnit | None) -> pd.Series:
 
 
 def _numbers(column: pd.Series) -> pd.Series | None:
+    """Return a column as floats, or None if it is text. Cells such as "67 W" raise ValueError."""
     numbers = column
     if not pd.api.types.is_numeric_dtype(column):
         text = (
@@ -205,6 +208,7 @@ def _to_numbers(text: pd.Series) -> pd.Series:
     text = text.str.replace("−", "-").str.replace("[ '’\u202f](?=\\d{3}\\b)", "", regex=True)
     point = text.str.fullmatch(r"[-+]?(\d+|[1-9]\d{0,2}(,\d{3})+)(\.\d+)?", na=False)
     comma = text.str.fullmatch(r"[-+]?(\d+|[1-9]\d{0,2}(\.\d{3})+)(,\d+)?", na=False)
+    # A cell that fits only one decimal mark, such as "1,5", decides for the whole column.
     needs_point, needs_comma = (point & ~comma).any(), (comma & ~point).any()
     if needs_point and not needs_comma:
         text = text.mask(point, text.str.replace(",", ""))

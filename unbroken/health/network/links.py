@@ -1,7 +1,8 @@
 """Judge a network link as ok, lossy, slow or unreachable from its recent probes, and rank links.
 
 `prober.py` calls these pure functions. Both judging and ranking have hysteresis: a link becomes
-lossy at 2 % packet loss, and stays lossy until the loss is below 0.5 %.
+lossy at 2 % packet loss, and stays lossy until the loss is below 0.5 %. Whether a link is slow is
+judged by each probe's *ceiling*, the highest rate that the link could have had (`probe.py`).
 """
 
 from __future__ import annotations

@@ -137,6 +137,7 @@ def measure(address: str, port: int, secret: bytes) -> Probe:
             # Otherwise the link is too slow for the whole block.
             raise ConnectionError("the peer closed the connection")
         arrived = _count(datagrams, nonce)
+    # The part of the transfer's time that only the link's bandwidth can explain.
     unexplained_s = max(1e-9, elapsed_s - waited_s - SLOW_START_ROUNDS * latency_s - JITTER_S)
     return Probe(
         latency_s,

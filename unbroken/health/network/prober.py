@@ -3,6 +3,9 @@ each network that they share.
 
 A node's health monitor calls `probe_next` repeatedly, and publishes `routes` for the agent. The
 cost does not grow with the job.
+
+A *peer* is a probed node, and a *link* is the path from one of its addresses to this node. A
+*probe* measures a link's latency, loss and rate once (`probe.py`), and `links.py` judges the link.
 """
 
 from __future__ import annotations
@@ -100,8 +103,10 @@ class Prober:
     def probe_next(self, job_rates: Mapping[str, float], source: int | None = None) -> None:
         """Probe one link.
 
-        `source` is the index of the node whose snapshots this node copies. Every other turn goes to
-        the best link from it, or without a source to the best link from any peer.
+        Links that were never probed come first. After that, the turns alternate between the links
+        in use and the others, and each takes the link that has waited longest. The link in use is
+        the best one from `source`, the index of the node whose snapshots this node copies. Without
+        a source, each peer's best link is in use. `job_rates` is as for `probe`.
         """
         self._turn += 1
         best = {key[0]: key for key in reversed(self._ranking)}
@@ -129,6 +134,7 @@ class Prober:
             self._links[key] = link = judge(link, probes, reference)
             if link.state != "ok" or not is_unusual(probe, reference):
                 break
+        # A rate raises the reference only if all probes in the window have reached it.
         if len(probes) > 1:
             sustained = min(probe.bytes_per_s if probe else 0 for probe in probes)
             self._best_rates[link.interface] = max(
