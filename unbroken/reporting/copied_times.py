@@ -53,11 +53,13 @@ def place_copied(attempts: Iterable[Attempt], until_s: float = math.inf) -> None
     groups = _by_clock([attempt for attempt in attempts if attempt.begin_s])
     offsets_s = [min(_dates(group), default=None) for group in groups]
     gaps_s = [_gap_s(before[-1], after[0]) for before, after in itertools.pairwise(groups)]
+    # Backwards: an undated group ends where the next group of its launch begins.
     for index in reversed(range(len(gaps_s))):
         later_s = offsets_s[index + 1]
         is_one_launch = _is_restart(groups[index][-1], groups[index + 1][0])
         if offsets_s[index] is None and later_s is not None and is_one_launch:
             offsets_s[index] = later_s + gaps_s[index]
+    # Forwards: any other begins where the one before it ends. The first ends when it was copied.
     placed_s: list[float] = []
     for index, offset_s in enumerate(offsets_s):
         if offset_s is not None:
@@ -66,6 +68,7 @@ def place_copied(attempts: Iterable[Attempt], until_s: float = math.inf) -> None
             placed_s.append(placed_s[-1] - gaps_s[index - 1])
         else:
             placed_s.append(groups[0][0].copied_s - _end_s(groups[0][-1]))
+    # Backwards again: `latest_s` is the highest offset at which a group ends before the next.
     latest_s = until_s - _end_s(groups[-1][-1]) if groups else math.inf
     for index in reversed(range(len(groups))):
         for attempt in groups[index]:
@@ -117,7 +120,10 @@ def _is_restart(before: Attempt, after: Attempt) -> bool:
 
 
 def _gap_s(before: Attempt, after: Attempt) -> float:
-    """Return by how much the offset of `before` exceeds the offset of `after` if they adjoin."""
+    """Return by how much the offset of `before` exceeds the offset of `after` if they adjoin.
+
+    That is -70 if `before` ends at 100 on its monotonic clock, and `after` starts at 30 on its own.
+    """
     if not _is_restart(before, after):
         return _launched_s(after) - _end_s(before)
     started_s = None if CONTINUED.name in after.events else after.number(START, "process")

@@ -125,8 +125,8 @@ def launched_below(folder: str, now_s: float) -> Iterator[str]:
 def store_launch(directory: str, own: LaunchEntry) -> bool:
     """Add or renew an entry. Raises UnbrokenError or OSError.
 
-    Every node of a job calls this, and the first one is recorded. Returns False to the others, once
-    they have seen that.
+    Every node of a job calls this, and only the first one is recorded. Returns False if another
+    launcher has written the newest entry since `own` began, so the caller need not renew its own.
     """
     local = _local(directory)
     is_shared = is_object(directory) or holds_run(directory)
@@ -136,7 +136,7 @@ def store_launch(directory: str, own: LaunchEntry) -> bool:
     if is_shared and not launches:
         launches = _recent(_decoded(local.read().value), own.seen_s)
     others = [one for one in launches if _key(one) != _key(own)]
-    if others and len(others) == len(launches):
+    if others and len(others) == len(launches):  # `own` is not in the log yet
         if others[-1].seen_s >= own.launched_s:
             if is_shared and stored.version:
                 _remove_local(directory)

@@ -6,7 +6,9 @@ Three sources are consulted in turn, and a later one overrides an earlier one:
 2. The launch log. If the command has been started again since, the run is "starting".
 3. The launcher's board. If that launch cannot reach its storage, the run is "waiting".
 
-`status.py` reads them.
+`status.py` reads them. The *lease* is the record that the coordinator renews while it lives, and
+its holder is the run's *writer*. On the *board*, the launcher posts what the job waits for and what
+it has left out (`core/restarts/board.py`).
 """
 
 from __future__ import annotations
@@ -205,7 +207,10 @@ class RunRecords(Struct, frozen=True, kw_only=True):
 class Records(Struct, frozen=True, kw_only=True):
     """All that decides a run's state.
 
-    `writer` tells of the holder of `lease`, and `launcher` of the process of `launch`.
+    Attributes:
+        writer: Whether the holder of `lease` is alive.
+        launcher: Whether the process of `launch`, the newest launch, is alive.
+        lease_board: The copy of the board that the agent publishes in the lease.
     """
 
     run: RunRecords | None = None
@@ -229,7 +234,8 @@ def status_of(records: Records, now_s: float, total_steps: int | None = None) ->
         )
     if records.launch is not None:
         status = _with_launch(status, records, records.launch, now_s)
-    # Only our launcher replaces the board, and the run may have gone on under torchrun.
+    # A stop on the board is outdated after a later step or launch. Only our launcher replaces the
+    # board, and the run may have gone on under torchrun.
     has_stepped_since = status.step_age_s is not None and now_s - status.step_age_s > board.time_s
     if has_stepped_since or status.launch is not None:
         board = replace(board, stopped_by="")
@@ -238,14 +244,14 @@ def status_of(records: Records, now_s: float, total_steps: int | None = None) ->
     if board.unprotected and records.run is None and not is_live:
         detail = f"the last launch has no snapshots, because {board.unprotected}"
         return Status(phase="unprotected", detail=detail, step=0)
-    # The lease can be overwritten even on a full disk. Its agent outlives a launcher that has given
-    # up, so it counts only now.
+    # On a full disk, only the lease's copy of the board can still be written. It is consulted after
+    # the test for "failed", because the agent outlives a launcher that has given up.
     if board.waiting is None and is_live:
         board = replace(board, waiting=records.lease_board.waiting)
     # With snapshots turned off, no worker reports to the agent. The agent stays as long as the
     # launcher does, so its lease tells whether the job is running.
-    is_left = any(part.level == "snapshots" for part in board.step_downs)
-    if is_left and not status.finished and (is_live or status.phase != "starting"):
+    has_no_snapshots = any(part.level == "snapshots" for part in board.step_downs)
+    if has_no_snapshots and not status.finished and (is_live or status.phase != "starting"):
         status = replace(
             status,
             phase="running" if is_live else "stopped",
@@ -289,11 +295,15 @@ def _as(status: Status, phase: Phase, detail: str) -> Status:
 
 
 def _with_launch(status: Status, records: Records, launch: LaunchEntry, now_s: float) -> Status:
-    """Let a launch speak for the run, if the run has recorded nothing since."""
+    """Take the phase from the newest launch, if the run has recorded nothing since it began.
+
+    A failed launch also explains a run that would otherwise be "dead".
+    """
     run, lease = records.run, records.lease
     written_s = 0.0 if run is None else max(run.opened_s, run.stepped_s or 0.0)
     is_restoring = False
     if lease is not None and records.writer in ("live", "suspended"):
+        # The lease's holder belongs to this launch if it took the lease after the launch began.
         is_restoring = bool(lease.since) and to_unix(lease.since) >= launch.launched_s
         if not is_restoring and status.phase in ("running", "suspended"):
             return status  # a second launch of a job that is running

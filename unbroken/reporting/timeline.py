@@ -4,8 +4,9 @@
 the status.
 
 Journal times are monotonic, and each generation may run on another host. The log entry that opens a
-generation has the UTC time of its first journal line, which puts all generations on one axis.
-`copied_times` dates the generations whose entries a copy has written anew.
+generation has the UTC time of its first journal line. The difference is the generation's *offset*,
+which puts all generations on one axis. In a *copy* of a run, as `copy_to` makes it, the log entries
+have the time of the copying, so `copied_times` finds the offsets in another way.
 """
 
 from __future__ import annotations
@@ -125,6 +126,7 @@ class _CopiedEntries:
             attempt.own_offset_s = own_offset_s(self._repository, attempt, commit)
 
     def _proof(self, generation: int, opening: LogEntry, line: LogEntry) -> CommitEntry | None:
+        """Return the commit in the log entry `line` if its time proves a copy."""
         commit = line.entry
         if not isinstance(commit, CommitEntry) or not commit.time:
             return None
@@ -201,7 +203,10 @@ def journal_end_s(repository: Repository, generation: int) -> float | None:
 class _Journal:
     """The position in one generation's records.
 
-    `commits` has Unix times by step, and stands in while the journal has no steps.
+    Attributes:
+        opening: The log entry that opens the generation.
+        last_entry: The number of the last log entry that was searched for commits.
+        commits: Unix times by step. They replace the steps of a journal that has none.
     """
 
     attempt: Attempt
@@ -256,11 +261,13 @@ class AttemptReader:
         return {number: journal.attempt for number, journal in self._journals.items()}
 
     def attempts(self) -> list[Attempt]:
-        """Return the generations that trained, with those that continued without a restart joined
-        to their predecessor.
+        """Return the generations that trained.
+
+        One that began without a restart, as after the loss of an agent, is joined to its
+        predecessor. That changes a clone of the predecessor, because `read` extends the original.
         """
         attempts: list[Attempt] = []
-        newest, is_copy = max(self._journals, default=None), False
+        newest, is_cloned = max(self._journals, default=None), False
         for number, journal in sorted(self._journals.items()):
             attempt = journal.attempt
             if attempt.copied_s and attempt.begin_s + attempt.offset_s < self._since_s:
@@ -271,8 +278,8 @@ class AttemptReader:
                 )
                 attempt = replace(attempt, steps=array("q", journal.commits), ends_s=ends_s)
             if CONTINUED.name in attempt.events and attempts:
-                attempts[-1] = attempts[-1] if is_copy else _copy(attempts[-1])
-                is_copy = True
+                attempts[-1] = attempts[-1] if is_cloned else _copy(attempts[-1])
+                is_cloned = True
                 _extend(attempts[-1], attempt)
             elif (
                 attempt.steps
@@ -280,7 +287,7 @@ class AttemptReader:
                 or (number == newest and RECOVERY.name in attempt.events)
             ):
                 attempts.append(attempt)  # branching and maintenance also open generations
-                is_copy = False
+                is_cloned = False
         return attempts
 
     def damage(self) -> list[str]:
@@ -316,6 +323,7 @@ class AttemptReader:
         return True
 
     def _follow(self, journal: _Journal) -> bool:
+        """Read a journal's new lines, and update its offset. Returns True if anything is new."""
         attempt, has_news = journal.attempt, False
         number, begin_s = attempt.generation.number, attempt.begin_s
         try:
