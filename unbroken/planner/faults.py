@@ -110,6 +110,7 @@ def down_shares(faults: Sequence[Fault], start_s: float, end_s: float) -> NDArra
         start_s,
         end_s,
     )
+    # Go through the times in order. A fault's start adds its nodes, and its end subtracts them.
     order = np.argsort(times, kind="stable")
     down = np.cumsum(np.array([0, *counts, *(-count for count in counts), 0])[order])
     return np.bincount(down[:-1], np.diff(times[order])) / (end_s - start_s)
@@ -178,6 +179,7 @@ def synthesize(scenario: Scenario, span_s: float, rng: np.random.Generator) -> l
     """
     warm_up_s = _WARM_UP_REPAIRS * (scenario.repair_s + scenario.relapse * DAY_S)
     require_few(scenario.node_faults_per_s * (warm_up_s + span_s))
+    # Only first faults are drawn here. Each pass of the loop draws the relapses of the pass before.
     starts = (
         arrivals(scenario.node_faults_per_s * (1 - scenario.relapse), warm_up_s + span_s, rng)
         - warm_up_s
@@ -227,6 +229,7 @@ def job_down_shares(scenario: Scenario) -> NDArray[np.float64]:
     # Draw the faults of 30 jobs, within limits that keep this fast.
     enough_faults = np.clip(30 * scenario.node_faults_per_s * scenario.wall_s, 20_000, 100_000)
     span_s = float(enough_faults) / scenario.node_faults_per_s
+    # Each job starts on good nodes, so a repair ends with the job in which its fault began.
     faults = [
         fault._replace(
             end_s=min(fault.end_s, (fault.start_s // scenario.wall_s + 1) * scenario.wall_s)

@@ -152,6 +152,7 @@ def place_jobs(
     )
     # `starts` keeps the jobs in the order in which they start.
     starts, promoted = _start_times(order, capacity), set()
+    # Each promotion goes to the very front, so the job with the nearest deadline is tried last.
     for job in sorted(order, key=lambda job: -job.deadline_s):
         if _is_late(job, starts[job]):
             trial = _start_times([job, *(other for other in starts if other is not job)], capacity)
@@ -206,6 +207,7 @@ def place_jobs(
 
 
 def _start_times(order: Sequence[Job], free: int) -> dict[Job, float]:
+    """Start the jobs in this order on `free` nodes, each as soon as enough of them are idle."""
     running: list[tuple[float, int]] = []
     starts, now_s = {}, 0.0
     for job in order:

@@ -91,14 +91,14 @@ def read_outages(path: str, text: str, max_rows: int) -> Trace:
                 f"{MAX_ROWS_OF_NODE:,}; leave that node out, or use a shorter period"
             )
     to_time = date_parser(row.cells.get(column, "") for row in rows for column in ("start", "end"))
-    with contextlib.suppress(ValueError):
+    with contextlib.suppress(ValueError):  # the first row tells whether times are seconds or dates
         rows[0].get("start", to_seconds)
         to_time = to_seconds
     zero_s = 0.0 if to_time is to_seconds else min(row.get("start", to_time) for row in rows)
 
     faults: list[Fault] = []
     planned: list[Fault] = []
-    silences: list[Fault] = []
+    silences: list[Fault] = []  # "not responding": a fault, unless the node is in maintenance
     drains: Counter[tuple[str, str]] = Counter()
     for row in rows:
         outages = _outages(row, to_time, zero_s)

@@ -2,6 +2,9 @@
 
 `policy_for` turns a name in `POLICIES` and a `Scenario` into times. The cost model
 (`strategies.py`) and the simulator share these figures.
+
+A *replica* is a set of GPUs that hold one copy of the model. A *shadow* is a redundant replica,
+which repeats the work of one of the others, the *primaries*.
 """
 
 from __future__ import annotations
@@ -85,7 +88,7 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
             f"--policy {name} needs at least 2 data-parallel replicas, and this job has 1: pass "
             "--set replicas=2"
         )
-    blocks = name == "full"
+    blocks = name == "full"  # training waits for each whole write
     stall_s = scenario.write_s if blocks else scenario.stall_s
     best_s = (
         _REPLICATED_INTERVAL_S
@@ -110,6 +113,7 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
     snapshot_s = (
         min(interval_s, _automatic_interval_s(scenario)) if restarts_from_memory else interval_s
     )
+    # Each interval has one checkpoint, and its other snapshots stay in memory.
     delays = {
         "snapshot": (stall_s + (interval_s / snapshot_s - 1) * _memory_stall_s(scenario))
         / interval_s,
@@ -131,6 +135,7 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
 
 
 def _automatic_interval_s(scenario: Scenario) -> float:
+    """Return the training time between memory snapshots, or infinity if there are none."""
     if scenario.snapshot_s:
         return max(scenario.snapshot_s, scenario.step_s)
     if scenario.interval_s or not scenario.snapshot_share:

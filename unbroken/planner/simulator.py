@@ -3,6 +3,10 @@
 Faults are drawn or replayed first, so that all policies meet the same ones for a seed. The job then
 jumps from event to event and accounts for the steps between them arithmetically: the cost depends
 on the number of faults, not on GPUs or steps. A *replication* is one such pass through the job.
+
+A *crash* is a fault that loses no node. A failure predictor announces the share `recall` of the
+node faults, and the share `precision` of its alarms is right. On an alarm, the job *migrates* off
+the node and loses no step. `policies.py` describes the policies, such as "full" and "shadow".
 """
 
 from __future__ import annotations
@@ -226,6 +230,7 @@ class Job:
             self.lost_s[cause] += spent_s
             self._outage[cause] -= spent_s
             seconds -= spent_s
+        # The shadow replica adds no progress, unless it stands in for an absent one.
         idle = max(absent, self._policy.name == "shadow")
         if idle:
             self.lost_s["idle_replicas"] += seconds * idle / replicas
@@ -257,6 +262,12 @@ class Job:
         self._pause(migration=self._scenario.migration_s)
 
     def _fail(self, nodes: int) -> None:
+        """Book a failure that takes out this many nodes, or none for a crash.
+
+        If the policy lets the other replicas continue, they pause to regroup while the failed ones
+        heal. Otherwise the whole job goes back: to the last step after a rescue, else to the last
+        memory snapshot if it has survived (`in_memory`), else to the last checkpoint.
+        """
         scenario, policy = self._scenario, self._policy
         # A random factor with mean 1, by which this recovery is slower or faster than usual.
         luck = self._rng.lognormal(-(scenario.recovery_sigma**2) / 2, scenario.recovery_sigma)
@@ -329,7 +340,7 @@ class Job:
         return True
 
     def _pause(self, **phases: float) -> None:
-        """Begin an outage.
+        """Begin an outage, with the seconds of each of its phases by cause.
 
         A failure during an outage starts the recovery again, but never shortens it.
         """

@@ -22,7 +22,7 @@ of them.
 """
 
 MIN_GAIN = 0.05
-"""The interval changes only if the simulator expects this share of the lost time to go away."""
+"""The interval changes only if the simulator expects to save this share of the avoidable loss."""
 
 BUDGET_FACTOR = 4.0
 LIKELY = 0.2
@@ -162,6 +162,7 @@ def decide(now: Situation, previous: Decision | None) -> Decision:
 
 
 def _failure_rate(now: Situation) -> tuple[float, str]:
+    """Return the measured or the predicted failures per second, whichever is more, and its name."""
     since_s, *failures_s = (now.started_s, *now.failures_s)[-RECENT_FAILURES - 1 :]
     measured = len(failures_s) / max(1.0, now.now_s - since_s)
     predicted = published_rate(now.seen.nodes) + sum(risk.daily for risk in now.risks) / DAY_S
@@ -188,6 +189,7 @@ def _best_interval(now: Situation, rate: float, current_s: float) -> tuple[float
         for interval_s in (current_s, *sorted(candidates))
     }
     chosen_s = min(losses, key=losses.__getitem__)
+    # No interval can avoid the loss that remains with a free snapshot after every step.
     unavoidable = _simulated_loss(now, rate, seen.step_s, stalls=False)
     if losses[current_s] - losses[chosen_s] <= MIN_GAIN * (losses[current_s] - unavoidable):
         chosen_s = current_s

@@ -129,6 +129,7 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
     asked, scenario = scenario, replace(scenario, gpus_per_node=_ranks_per_node(scenario))
     shares = job_down_shares(scenario)
     current = None
+    # A measured run's intervals give only `current`. The strategies choose their own.
     if scenario.has_measured_interval:
         current = _forecast(scenario, policy_for("barrier", scenario), shares, price.amount)
         scenario = replace(scenario, interval_s=0.0)
@@ -203,14 +204,21 @@ def _memory_snapshots(scenario: Scenario, strategy: Strategy) -> MemorySnapshots
 def _forecast(
     scenario: Scenario, policy: Policy, shares: NDArray[np.float64], price: float
 ) -> Strategy:
+    """Apply `FORMULAS` to one policy.
+
+    Element k of `shares` is the share of the time for which k nodes are in repair.
+    """
     rate = scenario.failures_per_s
     node_share = scenario.node_faults_per_s * (1 - scenario.recall) / rate if rate else 0.0
     replace_s = policy.replace_s + (policy.restore_s if scenario.nodes > 1 else scenario.read_s)
+    # The mean time until failed ranks train again, over the losses of nodes and the crashes.
     repair_s = node_share * replace_s + (1 - node_share) * (policy.restart_s + policy.restore_s)
     if policy.continues:
         has_shadow = policy.name == "shadow"
+        # The probability that the shadow is not still standing in for an earlier failure.
         shadow_ready = has_shadow * math.exp(-rate * (scenario.detect_s + repair_s))
         pause_s = shadow_ready * scenario.takeover_s + (1 - shadow_ready) * scenario.regroup_s
+        # The mean number of replicas that add no progress: those that heal, or else the shadow.
         idle = min(scenario.replicas, max(has_shadow, rate * max(0.0, repair_s - pause_s)))
         recovery_s, at_risk_s = scenario.detect_s + pause_s, scenario.step_s
         ettr = expected_ettr(rate, at_risk_s, 0, recovery_s + scenario.join_s) * (

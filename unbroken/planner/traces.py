@@ -149,6 +149,7 @@ def _from_capacity(path: str, capacity: Sequence[tuple[float, int]], span_s: flo
     down_since: list[float] = []
     faults = []
     for index, (at_s, held) in enumerate([*capacity, (math.inf, nodes)]):
+        # `down_since` has one time for each missing node. The last to go is the first to return.
         down_since += [at_s if index else -1.0] * (nodes - held - len(down_since))
         while len(down_since) > nodes - held:
             faults.append(Fault(down_since.pop(), at_s, node=str(len(down_since))))

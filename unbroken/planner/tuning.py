@@ -87,8 +87,10 @@ def default_interval_s(at_least_s: float) -> float:
 def paced_interval_s(shortest_s: float, seen: Observed) -> float:
     """Return the interval for a run without `lose_at_most`, once a write has been measured.
 
-    It is the shortest at which checkpoints are cheap, unless failures are so frequent that a
-    shorter one loses less. A write counts in full, because the job may leave no core free for it.
+    Checkpoints take `MIN_WRITING_SHARE` of the time. If failures are so frequent that a shorter
+    interval loses less, they may take up to `MAX_WRITING_SHARE`. The result is at least
+    `shortest_s`, and is rounded to one of `DEFAULT_INTERVALS_S`. A background write counts in full,
+    because the job may leave no core free for it.
     """
     cost_s = seen.stall_s + seen.write_s
     relaxed_s = min(cost_s / MIN_WRITING_SHARE, best_interval_s(_rate(seen), cost_s))
