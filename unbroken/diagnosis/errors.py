@@ -6,6 +6,9 @@ program raises about its own values. `KeyError: 'out of memory'` is a bug in the
 
 Libraries also pass errors on in their own words. `InductorError: OSError: [Errno 5] ...` has the
 kind of the error in its message, and so has the KeyError in which h5py reports `errno = 5`.
+
+Start at `read_error`. A `Link` is one exception of a printed chain, and the outermost comes first.
+An error's *own words* are its text without what it quotes.
 """
 
 from __future__ import annotations
@@ -150,7 +153,9 @@ def read_text(text: str) -> Reading | None:
 def _causes(chain: list[Link]) -> list[Link]:
     """Return the error and those that have led to it.
 
-    A bug in an `except` block has nothing to do with the error that it handles.
+    A bug in an `except` block has nothing to do with the error that it handles. The handled error
+    therefore counts only if the outer one was raised `from` it, has a type that may wrap errors, or
+    repeats its message.
     """
     causes = chain[:1]
     for link in chain[1:]:

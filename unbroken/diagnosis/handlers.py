@@ -55,7 +55,7 @@ def will_escape(error: BaseException) -> bool:
     trace = error.__traceback__
     if trace is None or isinstance(error, StopIteration):  # a `for` statement catches that
         return False
-    kind: type | None = type(error)
+    kind: type | None = type(error)  # a handler may raise another type; None if that is unknown
     for frame, block in _blocks_ahead(trace.tb_frame, trace.tb_lineno):
         if isinstance(block, ast.With):
             calls = (item.context_expr for item in block.items)
@@ -77,8 +77,9 @@ def will_escape(error: BaseException) -> bool:
 def awaits_interrupt(frame: FrameType) -> bool:
     """Return True if a KeyboardInterrupt in this frame would reach a handler that is meant for it.
 
-    That is a handler of the script which names it, or one with which a library goes on, as to save
-    its model. Lightning's handler only exits with an error, and hides those around it.
+    The handler must name KeyboardInterrupt. Any such handler of the script counts. A library's
+    counts only if it goes on, for example to save its model. Lightning's handler exits with an
+    error, so the handlers around it are never reached.
     """
     for outer, block in _blocks_ahead(frame, frame.f_lineno):
         if outer.f_globals.get("__name__", "").partition(".")[0] == "unbroken":
@@ -94,6 +95,7 @@ def awaits_interrupt(frame: FrameType) -> bool:
                 continue
             if not (is_in_site_packages(outer.f_code.co_filename) and _always_fails(handler.body)):
                 return True
+            # Only a bare `raise` passes the interrupt on to the handlers around this one.
             if not isinstance(last := handler.body[-1], ast.Raise) or last.exc is not None:
                 return False
     return False

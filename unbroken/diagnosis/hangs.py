@@ -3,6 +3,10 @@
 The agent and the launcher call `diagnose`. If rank 3 is stuck while the others wait in a barrier,
 it says "Rank 3 is stuck at train.py:80. Ranks 0 to 2 wait for it in barrier." A rank is named only
 if the evidence singles it out (I20).
+
+Each rank's `Evidence` (`evidence.py`) has its state, its *place*, which is a source line, and its
+latest calls of collectives. A call is *pending* until it has finished. A rank that is not waiting
+explains the standstill by itself. If all ranks wait, their calls are compared.
 """
 
 from __future__ import annotations
@@ -214,7 +218,7 @@ def _different_calls(ranks: Ranks) -> Diagnosis | None:
         )
         return Diagnosis(
             kind="mismatch",
-            ranks=tuple(odd) if len(usual) > len(calls) / 2 else (),
+            ranks=tuple(odd) if len(usual) > len(calls) / 2 else (),  # blame needs a majority
             opening=f"{name_ranks(odd).capitalize()} called {_name(call)}",
             place=_line(call, ranks[odd[0]]),
             rest=f", but {others}.{ahead}",
@@ -248,7 +252,9 @@ def _deadlock(ranks: Ranks) -> Diagnosis | None:
 def _groups_with_absent_ranks(ranks: Ranks, *, has_two_sides: bool) -> set[str]:
     """Return the process groups for which a missing record means that a member has not called.
 
-    In any other group, a rank without a record may not be a member at all.
+    Some member of such a group has no record. That rank is known if the group has all ranks, or
+    with `has_two_sides`, which means that the ranks wait in only two places. In any other group, a
+    rank without a record may not be a member at all.
     """
     members: dict[str, set[int]] = {}
     sizes = {}
@@ -264,7 +270,11 @@ def _groups_with_absent_ranks(ranks: Ranks, *, has_two_sides: bool) -> set[str]:
 
 
 def _waits_for(one: Evidence, other: Evidence, uncalled: set[str]) -> bool:
-    """Return True if the rank `one` waits in a collective that `other` has not called."""
+    """Return True if the rank `one` waits in a collective that `other` has not called.
+
+    `uncalled` is the result of `_groups_with_absent_ranks`. A group's calls are numbered in order,
+    so `other` is behind if the number that it has reached is lower.
+    """
     if one.waits_in in _OF_ALL_RANKS and other.waits_in not in _OF_ALL_RANKS:
         return True
     reached = dict.fromkeys(uncalled, -1) if other.calls else {}

@@ -65,6 +65,7 @@ def last_lines(output: str) -> str:
 def _read_last_report(output: str) -> Reading | None:
     lines = [_PREFIX.sub("", line) for line in output.splitlines()]
     lines = [line for line in lines if not _WARNING.match(line)]
+    # Both lists hold line numbers. `starts` has those at which the report of a fatal error begins.
     recent = [number for number, line in enumerate(lines) if not _FRAME.match(line)][-MAX_LINES:]
     starts = [number for number in recent if _REPORT.search(lines[number])]
     # An extension prints the runtime's error in its own words, and exits.
