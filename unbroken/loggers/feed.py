@@ -2,6 +2,7 @@
 
 Training never waits for it, and its errors become warnings.
 
+A *sink* receives a run's metrics. It is a file, or a *tracker* such as Weights & Biases or MLflow.
 Each sink reports the last step that it holds, so after a crash it receives exactly the steps that
 it lacks. A tracker cannot take steps back, and may refuse the id of a deleted run. In both cases it
 gets a new run with all steps: a new *revision*.
@@ -57,6 +58,7 @@ def _open(sink: Sink, target: Target, run: RunInfo) -> int:
     if target.kind not in TRACKERS:
         return sink.open(run)
     tier = tier_at(run.directory)
+    # Each revision after the first has a file in the run folder, whose name ends with its number.
     prefix = f"{paths.TRACKERS}/{text_digest(str(target), run.tracker_id)[:32]}."
     stored = [path for path in tier.list(paths.TRACKERS) if path.startswith(prefix)]
     newest = max((int(path.removeprefix(prefix)) for path in stored), default=0)

@@ -140,8 +140,8 @@ class _Reader:
 
     def __init__(self, tier: Tier, lineage: str, generation: Generation) -> None:
         self.generation = generation
-        self.given = generation.base_step
-        self.early_step = -1
+        self.given = generation.base_step  # the step of the last row that was yielded
+        self.early_step = -1  # the step of the last early snapshot that was read
         self._path = paths.journal(lineage, generation.number)
         self._tail = JournalTail(tier, lineage, generation.number, generation.nonce)
         self._steps: dict[int, dict[str, Any]] = {}

@@ -32,8 +32,8 @@ class JsonLines:
 
     Its last complete line gives the last step held.
 
-    A file elsewhere may belong to another run, so `FILE.run` beside it records the owner. Other
-    owners' files are never truncated.
+    A file elsewhere may belong to another run, so `FILE.run` beside it, the *mark*, records the
+    owner. Other owners' files are never truncated.
     """
 
     def __init__(self, path: str) -> None:

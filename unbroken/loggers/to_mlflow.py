@@ -32,7 +32,7 @@ class MLflow:
         self._clock = clock or SystemClock()
         self._is_folder = "://" not in uri or uri.startswith("file:")
         self._run_id = ""
-        self._there: set[tuple[str, int]] = set()
+        self._there: set[tuple[str, int]] = set()  # the (name, step) values of incomplete steps
 
     def open(self, run: RunInfo) -> int:
         self._client = MlflowClient(tracking_uri=self._uri)

@@ -44,7 +44,7 @@ class SwanLab:
     def __init__(self, project: str) -> None:
         self._project = project
         self._run: Any = None
-        self._there: set[tuple[str, int]] = set()
+        self._there: set[tuple[str, int]] = set()  # the (name, step) values of incomplete steps
 
     def open(self, run: RunInfo) -> int:
         folder = environment("SWANLAB_LOG_DIR") or os.path.join(run.folder, "swanlog")
@@ -65,7 +65,9 @@ class SwanLab:
                 on_online_error="raise",  # by default it would stay offline from then on
             )
             _open_sinks.append(self)
-            # The server's last step may be incomplete. SwanLab skips the values that it has.
+            # The server's last step may be incomplete, so all steps are sent again, and SwanLab
+            # skips the values that it has. That step is returned only if it is ahead of the run,
+            # so that `feed.py` begins a new run in SwanLab.
             newest = int(self._run._ctx._global_step) if is_online else 0
         return newest if newest > run.step else held
 
