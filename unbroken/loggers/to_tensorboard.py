@@ -20,7 +20,7 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
-from unbroken.core.host.os import try_lock
+from unbroken.core.host.os import try_lock, unlock
 from unbroken.core.ports import Clock, SystemClock, unix_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.loggers.rows import Row
@@ -90,6 +90,7 @@ class TensorBoard:
         if self._file is not None:
             self._file.close()
         if self._lock >= 0:
+            unlock(self._lock)  # forked loader workers may still hold the descriptor
             os.close(self._lock)
         self._file = None
         self._lock = -1
