@@ -226,10 +226,7 @@ class Repository:
     def read_pieces(
         self, manifest: Manifest, wanted: Iterable[StoredPiece]
     ) -> Iterator[tuple[StoredPiece, Buffer]]:
-        """Yield pieces with their verified bytes, in the order of their chunks.
-
-        Each chunk is read once. At most three chunks and two pieces are in memory.
-        """
+        """Yield pieces with their verified bytes, in the order of their chunks."""
         return read_pieces(self.tier, manifest, wanted)
 
     def write(
@@ -251,13 +248,18 @@ class Repository:
     ) -> tuple[Manifest, ManifestRef]:
         """Durably write one node's new chunks and its manifest, without making them visible.
 
-        A failed write removes its files.
+        Chunks of visible commits are reused. A failed write removes its files.
 
-        Chunks of visible commits are reused. With `encoding`, new chunks are compressed or stored
-        as deltas from the previous checkpoint, whose bytes come from `remembered` where possible.
-        `partial` means that `logical` is only this node's part of the state. `fine` selects small
-        chunks, for readers on another mesh, and stores half-precision copies in full. `pace` is
-        called before each chunk is written, and may wait or raise.
+        Args:
+            generation, nonce: The number and the random name of the snapshot's generation.
+            logical, per_rank: The pieces of the whole job, and each rank's own, with their bytes.
+            look: Inspects the bytes of logical pieces, for example for a NaN.
+            encoding: Compress new chunks, or store them as deltas from the previous checkpoint.
+            remembered: That checkpoint's bytes in memory, which save reading it from storage.
+            partial: `logical` is only this node's part of the state.
+            fine: Cut small chunks for readers on another mesh, and store half-precision copies of
+                float32 weights in full.
+            pace: Called before each chunk is written. It may wait or raise.
 
         Raises:
             StoreError: Writing failed. The OS error is its cause.
@@ -265,13 +267,18 @@ class Repository:
         """
         whose = Share(step, generation, nonce, node, world_size)
         with self._lock:
-            is_first = whose != self._last
+            is_first_try = whose != self._last
             self._last = whose
             # If another process opened the generation, the commit checks the reused packs'
             # sizes, so the cached sizes will do here, unless the share is being written again.
-            later = is_first and self._opened is None and traits_of(self.tier).listed_sizes
+            is_checked_at_commit = (
+                is_first_try and self._opened is None and traits_of(self.tier).listed_sizes
+            )
             index = self._catalog.index(
-                self.log.state, self._condemned_elsewhere, node, is_looked_at_later=later
+                self.log.state,
+                self._condemned_elsewhere,
+                node,
+                is_looked_at_later=is_checked_at_commit,
             )
             hold = Hold(step, generation, borrowed=set(index.commits), pace=pace)
             base = (
@@ -283,7 +290,7 @@ class Repository:
             self.holds.begin(hold)
         # A repeated share uses no base, because the committer may have found the base's packs
         # missing.
-        if partial and not is_first:
+        if partial and not is_first_try:
             base = None
         try:
             encoder = None if encoding is None else self._encoder(encoding, base, remembered, node)
@@ -397,7 +404,8 @@ class Repository:
     ) -> CommitEntry:
         """Durably append a commit to the log.
 
-        If its step and generation are committed already, return that commit.
+        If its step and generation are committed already, return that commit, unless `entry` makes
+        it a milestone.
 
         `packs` gives the packs of each manifest with their minimum sizes.
 
@@ -489,8 +497,9 @@ class Repository:
         writer: Writer,
         clock: Clock,
     ) -> None:
-        """Withdraw a damaged commit and name its bad objects, whose chunks are never referenced
-        again. Raises Fenced.
+        """Mark a commit as damaged, and name its bad objects, whose chunks are never reused.
+
+        Raises Fenced.
         """
         entry = CondemnEntry(
             step=step, generation=generation, objects=tuple(sorted(set(objects))), reason=reason
@@ -522,7 +531,7 @@ class Repository:
         return []
 
     def unneeded_milestones(self, keep: Keep, archived: Container[Key]) -> list[Key]:
-        """Return the milestones in `archived` that `withdraw` would remove from the folder."""
+        """Return the milestones in `archived` that no other rule keeps, and no write borrows."""
         values = self._values(keep)
         with self._lock:
             state = without_milestones(self.log.state, archived)
@@ -641,7 +650,10 @@ class Repository:
         elsewhere: set[str],
         there: Mapping[str, int],
     ) -> set[Key]:
-        """The commits that must still be visible when this manifest's commit is written."""
+        """Return the commits that must still be visible when this manifest's commit is written.
+
+        Those are the commits whose chunks it reuses. `Catalog.borrowed` describes the arguments.
+        """
         hold = self.holds.of(ref.path)
         if hold is not None:
             return hold.borrowed

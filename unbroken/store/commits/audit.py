@@ -46,7 +46,7 @@ class VerifyReport(Struct, frozen=True, kw_only=True):
 
 
 def verify(tier: Tier, *lineages: str) -> VerifyReport:
-    """Verify all log entries, journals and objects of uncondemned commits, in all lineages.
+    """Verify all log entries, journals and objects of uncondemned commits in `lineages`.
 
     Shared objects are read once. The run may keep training meanwhile.
     """
@@ -81,7 +81,13 @@ class CommitVerifier:
 
 
 class _Read:
-    """Cached verification results for packs, chunks and pieces."""
+    """What has been verified so far, so that files which checkpoints share are read once.
+
+    Attributes:
+        packs: For each pack, the hashes of its chunks' 1 MiB leaves, or None if it is damaged.
+        reasons: What is wrong with each damaged pack.
+        chunks, pieces: The chunks and pieces that have been checked, by their place in the packs.
+    """
 
     def __init__(self) -> None:
         self.packs: dict[str, dict[Packed, list[bytes]] | None] = {}
@@ -226,8 +232,9 @@ class _Audit:
                     )
 
     def _was_pruned(self, commit: CommitEntry) -> bool:
-        """Return whether an unreadable log entry may have pruned this commit, none of whose
-        manifests remain.
+        """Return whether an unreadable log entry may have pruned this commit.
+
+        That is assumed if the log is damaged and all manifests of the commit are gone.
         """
         if not self._may_lack_prunes:
             return False
@@ -240,17 +247,18 @@ class _Audit:
         return True
 
     def _journal(self, generation: Generation, commits: Iterable[CommitEntry]) -> None:
+        """Raise Damaged unless the hash chain has each value that the log records for it."""
         path = paths.journal(self._lineage, generation.number)
-        wanted: dict[int, list[CommitEntry]] = {}
+        commits_by_line: dict[int, list[CommitEntry]] = {}
         for c in commits:
-            wanted.setdefault(c.journal_lines, []).append(c)
+            commits_by_line.setdefault(c.journal_lines, []).append(c)
         chain, count = first_chain(generation.number, generation.nonce), 0
-        end = self._heads.get(generation.number, "")
-        has_end = not end
+        recorded_end = self._heads.get(generation.number, "")
+        has_end = not recorded_end
         lines = read_journal(self._tier, self._lineage, generation.number, generation.nonce)
         while True:
-            has_end = has_end or chain == end
-            for commit in wanted.pop(count, ()):
+            has_end = has_end or chain == recorded_end
+            for commit in commits_by_line.pop(count, ()):
                 if commit.journal_head != chain:
                     raise Damaged(
                         path,
@@ -261,8 +269,10 @@ class _Audit:
             if line is None:
                 break
             chain, count = line.chain, count + 1
-        if wanted:
-            raise Damaged(path, f"ends after {count} lines where a commit counts {max(wanted)}")
+        if commits_by_line:
+            raise Damaged(
+                path, f"ends after {count} lines where a commit counts {max(commits_by_line)}"
+            )
         if not has_end:
             raise Damaged(
                 path,
@@ -290,9 +300,11 @@ class _Audit:
         return found
 
     def _pieces(self, manifest: Manifest) -> None:
-        """Check each piece against the leaf digests of its chunks.
+        """Check each piece against its digest.
 
-        A piece is read only if it shares a chunk, is in a condemned pack or is derived.
+        A piece of whole, raw chunks needs no second read, because its digest follows from the leaf
+        hashes that `_pack` has computed. Any other piece is read: one that shares a chunk, is
+        encoded, is in a condemned pack, or is *derived* (recomputed from its float32 *master*).
         """
         to_read, new = [], set()
         masters = {

@@ -153,11 +153,14 @@ class Catalog:
     ) -> Index:
         """Index the uncondemned chunks that `node` wrote in visible commits.
 
-        Among duplicates the shortest chain wins.
+        Nodes do not read each other's manifests, which would take n * n requests. If a chunk is
+        stored twice, the one with the shorter delta chain wins.
 
-        Nodes do not read each other's manifests, which would take n * n requests. `elsewhere`
-        returns the objects condemned by other lineages. `is_looked_at_later` keeps cached pack
-        sizes, because the committer checks them in `borrowed`. `lossy` includes quantised commits.
+        Args:
+            state: The log.
+            elsewhere: Returns the objects that other lineages have condemned.
+            is_looked_at_later: Trust the cached pack sizes, because `borrowed` checks them again.
+            lossy: Include quantised commits.
         """
         if not is_looked_at_later:
             self._seen = Seen()
@@ -228,8 +231,10 @@ class Catalog:
                 f"step {share.step} reuses {min(condemned)}, which was found damaged: write it "
                 "again"
             )
+        # A pack's name tells which generation wrote it. Each pack of an older generation must
+        # belong to a visible commit, which protects it from deletion.
         own = {paths.origin(g.nonce) for g in state.generations if g.number >= share.generation}
-        foreign = {
+        unprotected = {
             path
             for path in ends
             if (origin := paths.pack_origin(path)) is not None and origin not in own
@@ -237,15 +242,15 @@ class Catalog:
         keys: set[Key] = set()
         for commit in reversed(visible(state)):
             try:
-                shared = foreign & self.packs(commit) if foreign else set()
+                shared = unprotected & self.packs(commit) if unprotected else set()
             except Damaged:  # another commit may hold the packs
                 continue
             if shared:
                 keys.add(key_of(commit))
-                foreign -= shared
-        if foreign:
+                unprotected -= shared
+        if unprotected:
             raise Transient(
-                f"step {share.step} reuses {min(foreign)}, which no visible checkpoint holds: "
+                f"step {share.step} reuses {min(unprotected)}, which no visible checkpoint holds: "
                 "write it again"
             )
         return keys

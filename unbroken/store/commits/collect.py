@@ -1,13 +1,17 @@
 """Garbage collection: delete the checkpoints that no retention rule keeps, and leftover files.
 
-It reverses the order of a write (I2). A prune entry in the log *withdraws* the commits, then their
-manifests are deleted, and then their packs.
+With `keep=3`, for example, the commit of step 400 makes step 100 obsolete. A collection then
+reverses the order of a write (I2):
 
-Decisions use only file names and the logs of all lineages. An object is deleted only if no commit
-references it, no pending write holds it, and it belongs to a commit withdrawn here or to an older
-generation. The objects of older generations are found by a listing, which a writer rarely repeats.
+1. A prune entry in the log *withdraws* step 100, so that no reader chooses it any more.
+2. Its manifests and packs become *doomed*, which means candidates for deletion (`Holds.doomed`).
+3. Its manifests are deleted, and then those of its packs that nothing else needs.
 
-A later write reuses only chunks of commits that are still visible. So the chosen objects can be
+The files of older generations are candidates too (`Holds.older`), because an interrupted writer
+leaves files that no log entry names. A candidate stays while a commit of any lineage references
+it, or a write in progress holds it.
+
+A later write reuses only chunks of commits that are still visible. So the chosen files can be
 deleted at any time, without a lock.
 """
 
@@ -76,10 +80,13 @@ class Removal(NamedTuple):
 def withdrawn(
     state: LogState, keep: Keep, values: Values, spared: Mapping[Key, str]
 ) -> tuple[CommitEntry, ...]:
-    """Return the commits to withdraw.
+    """Return the commits to withdraw, which are of three kinds:
 
-    Those are the commits that are not `spared`, and that no rule keeps, a resume has abandoned or
-    the log has condemned.
+    - visible commits that no rule of `keep` selects
+    - commits that a resume from an earlier step has abandoned
+    - commits that the log has condemned as damaged
+
+    A commit in `spared` stays in any case. `values` has the metric of `keep.best` by commit.
     """
     return tuple(
         verdict.commit for verdict in judge(state, keep, values, spared) if not verdict.stays
@@ -159,10 +166,17 @@ class Collector:
         archived: Container[Key] = (),
         history: History | None = None,
     ) -> None:
-        """Withdraw the commits that neither a rule nor the `history` keeps. Milestones in
-        `archived` get no protection.
+        """Withdraw in the log the commits that `withdrawn` selects, and doom their files.
 
-        Raise Fenced, without changes, if a newer generation exists.
+        Args:
+            keep, values: The retention rules, and the metric of `keep.best` by commit.
+            in_grace: Condemned commits that stay, because no newer one has been committed since.
+            writer, clock: Who writes the log entry, and when.
+            archived: Milestones that the run's copy has. They count as ordinary checkpoints.
+            history: Chooses hourly and daily checkpoints, which also stay while there is room.
+
+        Raises:
+            Fenced: A newer generation exists. Nothing has been changed.
         """
 
         def make(state: LogState) -> PruneEntry:
@@ -207,7 +221,10 @@ class Collector:
     def foresee(
         self, keep: Keep, values: Values, in_grace: set[Key], history: dict[Key, str]
     ) -> Forecast:
-        """Return what a collection would do, without changing anything."""
+        """Return what a collection would do, without changing anything.
+
+        The arguments are those of `withdraw`, except that `history` is what `History` has chosen.
+        """
         state = self._log.state
         verdicts = judge(state, keep, values, spare(self._holds.borrowed(), in_grace) | history)
         going = [verdict.commit for verdict in verdicts if not verdict.stays]
@@ -224,18 +241,18 @@ class Collector:
         return Forecast(verdicts, sizes, frozenset(sizes.keys() - named))
 
     def _rubbish(self, state: LogState, doomed: set[str]) -> tuple[list[str], list[str]]:
-        """Return the unreferenced manifests and packs.
+        """Return the candidate manifests and packs that nothing references.
 
-        No pack is returned if a damaged manifest hides which are needed.
+        No pack is returned if a damaged manifest hides which are used. With a damaged log only the
+        `doomed` files are candidates: an older one may belong to a lost entry that is restorable.
 
-        Other lineages are read after the withdrawal, so a concurrent branch either sees it or is
-        seen here. With a damaged log nothing counts as a leftover, since it may belong to a lost
-        entry that can be restored.
+        The other lineages are read after the withdrawal. So a branch that is being created either
+        sees that its checkpoint is withdrawn, or is seen here.
         """
         candidates = doomed if self._log.damage else doomed | self._holds.older
         candidates = candidates - self._others.needed() - self._holds.own()
-        named = {ref.path for commit in state.commits for ref in commit.manifests}
-        manifests = sorted(filter(paths.manifest_name, candidates - named))
+        referenced = {ref.path for commit in state.commits for ref in commit.manifests}
+        manifests = sorted(filter(paths.manifest_name, candidates - referenced))
         try:
             return manifests, sorted(
                 filter(paths.pack_origin, candidates - self._needed_packs(state))

@@ -127,8 +127,12 @@ def survey(tier: Tier, log: Log) -> Plan:
 class _Surveyor:
     """Works out which chunks the checkpoints need, and which rewrites would save space.
 
-    A *top* is a chunk that a piece uses directly. Other chunks are needed only as delta bases. The
-    `pinned` packs cannot be deleted.
+    Suppose that a chunk of step 30 is a delta from step 20, which is a delta from step 10, and that
+    only step 30 is left. Its chunk is a *top*, because a piece uses it directly. The other two are
+    *dead*: they are needed only as bases. Step 10's is the *bottom*, which is stored in full. To
+    *shorten* the chain is to store the top in full, which frees the dead chunks.
+
+    The `pinned` packs cannot be deleted.
     """
 
     def __init__(self, tier: Tier, held: tuple[Held, ...], pinned: set[str]) -> None:
@@ -148,7 +152,7 @@ class _Surveyor:
         self._pinned = pinned
 
     def plan(self, *, shorten: bool) -> Plan:
-        """Return the rewrites that save space, possibly none."""
+        """Return the rewrites that save space, possibly none. Shortening chains is optional."""
         plan = Plan(self._held)
         plan.whole = self._shortened() if shorten else {}
         needed = {
@@ -179,11 +183,11 @@ class _Surveyor:
                 return
 
     def _shortened(self) -> dict[ChunkAddress, tuple[Manifest, int, int]]:
-        """Select the deltas to store in full, in groups that share otherwise unused bases, where
-        that saves space.
+        """Select the tops to store in full.
 
-        The full size is estimated from the chain's first chunk, which holds the same range at an
-        earlier step.
+        A dead chunk is freed only if all tops above it are rewritten. Tops that share dead chunks
+        thus form a group, which is selected if that saves space. A top's full size is estimated
+        from its bottom, which holds the same range at an earlier step.
         """
         dead = {top: self._dead_below(top) for top in self._tops}
         above: dict[ChunkAddress, set[ChunkAddress]] = {}

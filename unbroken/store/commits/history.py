@@ -4,8 +4,8 @@ A loss curve goes bad at 3 am, and its owner sees that at 9. The newest three ch
 minutes old. So unless `keep` is set, a run also keeps the last checkpoint of each recent hour and
 day, counted from its creation.
 
-The rules of `retention.py` are promises, and the history is not. It is thinned out whenever it
-exceeds its share of the disk, and a run's agent deletes it before any other checkpoint.
+A checkpoint that a rule of `retention.py` selects always stays. The history is optional: it is
+thinned out when it exceeds its share of the disk, and the agent deletes it before all others.
 """
 
 from __future__ import annotations
@@ -52,16 +52,18 @@ class History:
 
     def choose(self, state: LogState, keep: Keep, values: Values) -> dict[Key, str]:
         """Return the checkpoints to keep besides those that the rules keep, each with a reason."""
-        seen = visible(state, lossy=True)
-        reasons = last_of_periods(seen, self._created) if keep.history else {}
+        commits = visible(state, lossy=True)
+        reasons = last_of_periods(commits, self._created) if keep.history else {}
         if not reasons:
             self.size_bytes = 0
             return {}
-        kept = {
+        kept_by_rules = {
             key_of(one.commit): one.commit for one in judge(state, keep, values, {}) if one.stays
         }
-        chosen = [one for one in seen if key_of(one) in reasons and key_of(one) not in kept]
-        needed = {path for commit in kept.values() for path in self._files(commit)}
+        chosen = [
+            one for one in commits if key_of(one) in reasons and key_of(one) not in kept_by_rules
+        ]
+        needed = {path for commit in kept_by_rules.values() for path in self._files(commit)}
         files = {key_of(commit): self._files(commit) for commit in chosen}
 
         def own_bytes() -> int:
@@ -69,10 +71,13 @@ class History:
             return sum(size for path, size in sizes.items() if path not in needed)
 
         most_bytes = min(
-            self._share_bytes(own_bytes()), max(MAX_CHECKPOINTS * seen[-1].size_bytes, SMALL_BYTES)
+            self._share_bytes(own_bytes()),
+            max(MAX_CHECKPOINTS * commits[-1].size_bytes, SMALL_BYTES),
         )
         while own_bytes() > most_bytes:
-            chosen.remove(least_missed(chosen, [one.step for one in seen if key_of(one) in kept]))
+            chosen.remove(
+                least_missed(chosen, [one.step for one in commits if key_of(one) in kept_by_rules])
+            )
         self.size_bytes = own_bytes()
         return {key_of(commit): reasons[key_of(commit)] for commit in chosen}
 

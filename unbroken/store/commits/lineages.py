@@ -66,6 +66,12 @@ def require_unmarked(tier: Tier, lineage: str) -> None:
 def unlogged(log: Log) -> str | None:
     """Return a file which shows that the main log has lost all its commits, or None.
 
+    An empty log would otherwise look like a new run. The evidence is one of these:
+
+    - a manifest of a generation that the log does not list
+    - a pack, if the log lists no generation at all
+    - a journal that has gone past a commit
+
     A run that was killed before its first commit also leaves packs and manifests, but only of
     generations that its log lists.
     """
@@ -265,6 +271,7 @@ class OtherLineages:
         raise Transient(f"lineage {log.lineage} changes faster than it can be read")
 
     def _pinned(self, state: LogState) -> tuple[CommitEntry, ...]:
+        """Return a lineage's commits. A branch that has none yet needs its base."""
         branch = branch_of(state)
         if branch is None or is_begun(state):
             return state.commits

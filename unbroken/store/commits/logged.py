@@ -35,6 +35,7 @@ from unbroken.store.logs.journal import JournalTail, read_journal
 from unbroken.store.logs.log import Key, key_of
 
 _FIRST_LINES = 4
+"""How many lines of a journal are searched for the rules, which follow its begin record."""
 
 
 class LoggedValues:

@@ -1,13 +1,16 @@
 """Replace old checkpoints with smaller ones of lower precision, each in one log entry.
 
-`unbroken quantise` and the archiver of milestones call `choose`, and then a `Quantiser`.
+`unbroken quantise` and the archiver of milestones call `choose`, and then a `Quantiser`. Only the
+weights and the optimizer's *moments* lose precision. In Adam, `exp_avg` is a first moment and
+`exp_avg_sq` a second one.
+
+Suppose that steps 100, 200 and 300 are quantised. Step 100 keeps exact weights, and starts a
+*chain*. Step 200 stores the rounded difference from them, and step 300 that from step 200's decoded
+weights. Errors therefore do not add up. The commit records the measured error as its `Loss`.
 
 Digests and roots cover the decoded values, so verification, copying and garbage collection need no
-special case. The commit records the error. Weights are deltas from the previous quantised
-checkpoint, starting from exact weights, so the error is always that of one rounding.
-
-The exact checkpoint remains until its replacement is durable, read back and committed. Garbage
-collection then removes its files.
+special case. The exact checkpoint remains until its replacement is durable, read back and
+committed. Garbage collection then removes its files.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ _STATE_DICTS = frozenset({"py:state_dict", "py:OrderedDict"})
 
 Group = Literal["weights", "moments"]
 _Class = tuple[Group, bool]
+"""A tensor's group, and whether it is a second moment."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +101,7 @@ class Rules:
 
 
 class Fate(NamedTuple):
-    """Whether a checkpoint will be quantised and, if not, why."""
+    """Whether a checkpoint will be quantised (`goes`) and, if not, why."""
 
     commit: CommitEntry
     goes: bool
@@ -149,9 +153,7 @@ def group_of(piece: Piece, parent: str) -> Group | None:
 
 
 def _classify(manifests: Sequence[Manifest]) -> dict[str, _Class]:
-    """Return the tensors to quantise by pointer, each with its group and whether it is a second
-    moment.
-    """
+    """Return the tensors to quantise, by pointer."""
     pieces = {
         piece.pointer: piece
         for m in manifests
@@ -217,12 +219,13 @@ def _deviation(found: Deviation) -> str:
 
 
 class Quantiser:
-    """Quantises checkpoints, oldest first, as the owner of `generation`, and marks replaced objects
-    in `holds`.
+    """Quantises checkpoints, oldest first. The caller must have opened `generation`.
 
-    Unchanged data is shared with the previous quantised checkpoint, and is exact if it was there.
-    Nothing is shared with exact checkpoints, because a few shared bytes would keep their packs
-    alive. `pause` is called before each large tensor.
+    The replaced files are added to `holds.doomed`, for garbage collection. `pause` is called before
+    each large tensor.
+
+    Unchanged chunks are shared with the previous quantised checkpoint. Nothing is shared with exact
+    checkpoints, because a few shared bytes would keep their packs alive.
     """
 
     def __init__(
@@ -254,7 +257,7 @@ class Quantiser:
         Raises Damaged, with nothing changed, if the checkpoint is damaged.
         """
         manifests = load_manifests(self._tier, commit)
-        before = next(
+        previous = next(
             (
                 c
                 for c in reversed(visible(self._log.state, lossy=True))
@@ -262,14 +265,17 @@ class Quantiser:
             ),
             None,
         )
-        bases = [] if before is None else load_manifests(self._tier, before)
-        key = (-1, -1) if before is None else key_of(before)
-        state = replace(self._log.state, commits=() if before is None else (before,))
+        bases = [] if previous is None else load_manifests(self._tier, previous)
+        key = (-1, -1) if previous is None else key_of(previous)
+        # A view of the log in which only that checkpoint offers chunks for reuse.
+        state = replace(self._log.state, commits=() if previous is None else (previous,))
         encoder = _Quantising(self._rules, self._tier, key, bases, _classify(manifests))
         encoder.pause = self._pause
         written: list[tuple[Manifest, ManifestRef]] = []
         for exact in manifests:
             done = [manifest for manifest, _ in written]
+            # Only the last manifest can have an index. It lists the digests of sharded tensors,
+            # which quantising the other manifests has changed.
             digests = (
                 None
                 if exact.index is UNSET
@@ -405,6 +411,10 @@ class _Quantising(Encoder):
         ), base if stored.codec in NEEDS_BASE else None
 
     def _read(self, manifest: Manifest, stored: StoredPiece, group: Group | None) -> memoryview:
+        """Return a piece's bytes as a reader will decode them. With no `group`, they stay exact.
+
+        The writer hashes those bytes, and `__call__` then gives it their quantised form.
+        """
         self.pause()
         ((_, data),) = read_pieces(self._tier, manifest, [stored])
         exact = memoryview(data).cast("B")
@@ -430,6 +440,11 @@ class _Quantising(Encoder):
     def _encode(
         self, group: Group, part: memoryview, piece: Piece, base: Buffer | None
     ) -> Quantised:
+        """Quantise one chunk. `base` has the same chunk of the previous quantised checkpoint.
+
+        Weights are stored as differences, and first moments as they are. Second moments are stored
+        as square roots or as differences of those, whichever gives the smaller error.
+        """
         scheme = self._schemes[group]
         if group == "weights":
             return encode(part, piece.dtype, scheme, "difference", base)
@@ -437,8 +452,8 @@ class _Quantising(Encoder):
             return encode(part, piece.dtype, scheme, "plain")
         if base is None:  # this starts a chain, and later deltas begin with its error
             return encode(part, piece.dtype, "int8" if scheme == "int4" else scheme, "root")
-        slow = encode(
+        as_difference = encode(
             part, piece.dtype, "int3" if scheme == "int4" else scheme, "root_difference", base
         )
-        fast = encode(part, piece.dtype, scheme, "root")  # better for values far from the base
-        return min(slow, fast, key=lambda made: made.bound)
+        as_root = encode(part, piece.dtype, scheme, "root")  # better for values far from the base
+        return min(as_difference, as_root, key=lambda made: made.bound)

@@ -1,13 +1,15 @@
 """Delete a branch (`unbroken branch --remove`), and find orphaned files (`prune --orphans`).
 
-An *orphan* is a manifest or pack that no existing lineage has written or needs.
+A branch is removed in this order (I2). Repeating an interrupted removal completes it.
 
-The order hides partial states from other lineages (I2): prune all checkpoints, write the removal
-mark, then delete the objects, the log, the journals and the mark. Repeating an interrupted removal
-completes it.
+1. The caller withdraws all its checkpoints in its log.
+2. `mark` writes the *removal mark*, which hides the branch. Its half-deleted log would otherwise
+   look corrupt to the other lineages.
+3. `erase` deletes the manifests and packs, then the log and the journals, and last the mark.
 
-Without the mark, a half-deleted log would look corrupt. Orphans are deleted only on request,
-because a missing log may be restored.
+An *orphan* is a manifest or pack that no existing lineage has written or needs. Orphans are deleted
+only on request, because a missing log may be restored. A file's name has its *origin*, which
+identifies the generation that wrote it.
 """
 
 from __future__ import annotations

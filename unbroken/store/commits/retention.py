@@ -55,10 +55,8 @@ def judge(
 ) -> tuple[Verdict, ...]:
     """Decide which commits to keep, in step order.
 
-    `values` are those of the `keep.best` metric, and `spared` commits always stay.
-
-    Commits from before a fresh start belong to another history, and stay until the user removes
-    them.
+    `values` has the metric of `keep.best` by commit. `spared` maps the commits that must stay in
+    any case to the reason. Commits from before a fresh start stay until the user removes them.
     """
     seen = visible(state, lossy=True)
     why: Why = {key_of(commit): [] for commit in state.commits}
@@ -67,8 +65,8 @@ def judge(
     _best(seen, keep, values, why)
     for key, reason in spared.items():
         why.setdefault(key, []).append(reason)
-    limits, there = reach(state), {key_of(commit) for commit in seen}
-    gone = {key_of(entry) for entry in state.condemned}
+    limits, usable = reach(state), {key_of(commit) for commit in seen}
+    condemned = {key_of(entry) for entry in state.condemned}
     found = []
     for commit in sorted(state.commits, key=key_of):
         key = key_of(commit)
@@ -77,14 +75,14 @@ def judge(
         elif why[key]:
             found.append(Verdict(commit, True, tuple(why[key])))
         else:
-            lost = (
+            why_not = (
                 "no rule keeps it"
-                if key in there
+                if key in usable
                 else "damaged"
-                if key in gone
+                if key in condemned
                 else "the run resumed from an earlier step"
             )
-            found.append(Verdict(commit, False, (lost,)))
+            found.append(Verdict(commit, False, (why_not,)))
     return tuple(found)
 
 
@@ -166,7 +164,10 @@ def _best(seen: Sequence[CommitEntry], keep: Keep, values: Values, why: Why) -> 
 
 
 def _reach_back(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
-    """Keep an exact checkpoint at least `keep.reach_back` steps old, for a rollback."""
+    """Keep an exact checkpoint at least `keep.reach_back` steps old, for a rollback.
+
+    With `reach_back=250` and checkpoints at 100, 200, ..., 500, that is step 200.
+    """
     if keep.reach_back:
         exact = [commit for commit in seen if is_exact(commit)]
         old = [commit for commit in exact if commit.step <= seen[-1].step - keep.reach_back]

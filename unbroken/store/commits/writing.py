@@ -1,6 +1,14 @@
-"""Write one node's share of a checkpoint: new chunks into packs, then the manifest.
+"""Write one node's *share* of a checkpoint: its new chunks into packs, then its manifest.
 
-Only a commit makes it visible.
+For example, step 200 has the same frozen weights as step 100. `ShareWriter.write` cuts the tensors
+into chunks and hashes them. It writes only the chunks that step 100 lacks, and its manifest refers
+to the old packs for the rest. Step 200 then *borrows* from step 100. The share becomes visible
+only when a commit in the log names its manifest. Terms:
+
+    part      A piece with its bytes.
+    extent    A byte range of a chunk. A manifest gives each piece as a list of extents.
+    hold      Protects a write's new files, and the commits it borrows from, against deletion.
+    origin    The generation that writes. Its nonce, a random name, is part of each file's name.
 """
 
 from __future__ import annotations
@@ -75,17 +83,34 @@ class ShareWriter:
         fine: bool = False,
         summary: CheckpointIndex | UnsetType = UNSET,
     ) -> tuple[Manifest, ManifestRef]:
-        """Write a share. Chunks in `index`, and half-precision copies, are stored as references.
+        """Durably write a share, and return its manifest with the reference for its commit.
 
-        Raise Unsound, keeping nothing, if `look` finds faults.
+        Args:
+            whose: The step, generation and node of the share.
+            logical, per_rank: The parts that belong to the whole job, and each rank's own.
+            index: The chunks of earlier commits, which are not written again.
+            hold, origin: See the module's terms.
+            look: Inspects the bytes of logical pieces, for example for a NaN.
+            encoder: Compresses new chunks, or turns them into deltas. None stores them raw.
+            partial: `logical` is only this node's part of the job's state.
+            fine: Cut small chunks, so that a rank of another mesh can read only its rows. Without
+                it, a half-precision copy of float32 weights is stored as a reference to them.
+            summary: Which node has stored which tensor (`packs/index.py`), for the last manifest
+                of a checkpoint. It is stored as `Manifest.index`, and is unrelated to `index`.
+
+        Raises:
+            Unsound: `look` has found a fault. No files are kept.
         """
+        # The nonce also chooses the packs' folder, so vary it to spread the nodes over folders.
         of_node = Origin(origin.generation, paths.spread(origin.nonce, whose.node))
 
         def make() -> Manifest:
+            # `derive=` turns on the references to float32 weights. It is not the method below.
             layout = Layout(logical, per_rank, look, FINE if fine else None, derive=not fine)
             chunks = self._store_chunks(layout, index, hold, of_node, encoder)
             if layout.faults:
                 raise Unsound(list(layout.faults))
+            # The table begins with the bases of deltas, so the pieces' chunks start at `first`.
             table, first = tabulate(chunks)
             manifest = _manifest(
                 whose,
@@ -106,8 +131,9 @@ class ShareWriter:
         hold: Hold,
         origin: Origin,
     ) -> tuple[Manifest, ManifestRef]:
-        """Rewrite the manifest `base` for another generation, replacing the `changed` logical
-        pieces.
+        """Write a branch's first share: the parent's manifest `base`, under the new `generation`.
+
+        Only the `changed` logical pieces, such as a learning rate, are stored again.
         """
 
         def make() -> Manifest:
@@ -136,7 +162,10 @@ class ShareWriter:
         return self._keep(make, hold, origin)
 
     def store(self, chunks: Iterator[Chunk], origin: Origin) -> dict[int, ChunkRef]:
-        """Durably write chunks of existing checkpoints to new packs. An error leaves no files."""
+        """Write the chunks that compaction moves, and return their new locations by number.
+
+        They are durable on return. An error leaves no files.
+        """
         hold = Hold(0, origin.generation)
         try:
             return write_packs(self._tier, chunks, origin, lambda: self._new_pack(hold, origin))
@@ -169,6 +198,7 @@ class ShareWriter:
             written = ref.path
             return manifest, ref
         except FileExistsError as e:
+            # The existing file belongs to another write, and must not be deleted below.
             hold.own.clear()
             raise Permanent(
                 f"{e}: this name was used before, so the source of nonces repeats itself"
@@ -222,6 +252,7 @@ class ShareWriter:
     ) -> ManifestRef:
         path = paths.manifest(manifest.step, manifest.generation, self._name(origin), manifest.node)
         check(manifest, path)
+        # Add a checksum, and compress a manifest of more than SQUEEZED_ABOVE bytes.
         raw = seal("manifest", manifest, sealed.SQUEEZED_ABOVE)
         with self._lock:
             hold.own.add(path)
@@ -296,6 +327,7 @@ class _ChunkWriter:
                 self._write_pack(self._new_pack(), group)
 
     def _is_missing(self, chunk: Chunk) -> bool:
+        """Return True if the chunk must be written. If `index` has it, record that location."""
         earlier = self.found.get(chunk.number)
         if earlier is not None and earlier.ref.id == chunk.id:
             return False

@@ -58,9 +58,10 @@ def steps_behind_trainer(options: Mapping[str, Any]) -> int:
 
 
 def is_finished(events: Mapping[str, EventRecord], total_steps: int | None = None) -> bool:
-    """Return True if the script closed the run with no steps left.
+    """Return True if the script has closed the run, and did not leave it unfinished.
 
-    `total_steps` overrides the recorded length.
+    Before the planned length, that requires that no stop is recorded, and that the trainer may end
+    early or the length is unknown. `total_steps` overrides the recorded length.
     """
     if CLOSED.name not in events:
         return False

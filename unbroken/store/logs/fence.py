@@ -38,8 +38,9 @@ class Share(NamedTuple):
 def check_writer(state: LogState, share: Share, opened: int | None) -> None:
     """Raise Fenced unless this snapshot may be committed.
 
-    The newest generation may commit. The process that opened it may also commit its ancestors'
-    snapshots up to the step that their successor resumed from.
+    The newest generation may commit. The process that opened it may also commit an ancestor's
+    snapshot that still counts. If generation 4 resumed from step 50 of generation 3, those are the
+    snapshots of generation 3 up to step 50.
     """
     name = f"step {share.step} of generation {share.generation} is not committed"
     if (share.generation, share.nonce) not in {(g.number, g.nonce) for g in state.generations}:

@@ -33,10 +33,11 @@ class Hold:
 class Holds:
     """Tracks writes in progress and manifests that await their commit.
 
-    `doomed` objects will never be committed.
+    It also has the candidates for deletion. Each is deleted once no commit or hold needs it.
 
-    `older` has the listed objects of older generations. Like the doomed ones, they are deleted once
-    no commit needs them.
+    Attributes:
+        doomed: The files of writes that were given up, and of withdrawn or rewritten commits.
+        older: The files of older generations, as found by a listing.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,7 @@
 """Write and read a generation's journal, the file that records its steps, losses and events.
 
-A header line is followed by one line per record, each with a hash of all records so far:
+A header line is followed by one line per record. Each has a *chain* value, a hash of all records so
+far. The last value is the journal's *head*, which a commit records to vouch for the lines up to it.
 
     {"magic":"unbroken/journal","format":1,"min_reader":1,"lineage":"main","generation":3,"nonce":"...","checksum":"..."}
     {"chain":"<BLAKE3(previous chain, 32 bytes || raw record)>","record":{...}}

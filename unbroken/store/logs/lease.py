@@ -441,6 +441,7 @@ def _is_superseded(left: LeaseRecord) -> bool:
 
     The launchers have given it up, so there is no need to wait.
     """
+    # A round is "job/term/round" with zero-padded numbers, so rounds compare as text.
     own = environment(ROUND_VARIABLE)
     return left.round < own and left.round.partition("/")[0] == own.partition("/")[0]
 

@@ -1,12 +1,13 @@
 """The commit log, which says which generations and checkpoints a lineage has.
 
 Each entry is a numbered file that opens a generation, starts a branch, or commits, condemns or
-prunes checkpoints. It is created only if its name is free (put-if-absent), so of two racing writers
-exactly one wins. Applying the entries in order (`fold`) gives the `LogState`.
+prunes (deletes) checkpoints. It is created only if its name is free (put-if-absent), so of two
+racing writers exactly one wins. Applying the entries in order (`fold`) gives the `LogState`.
 
-Opening costs one LIST and at most LOG_SUMMARY_EVERY reads. Listings may lag, so the entry after the
-last listed one is also requested. A missing or unreadable entry below the head is recorded as
-damage, skipped and never rewritten.
+One entry in LOG_SUMMARY_EVERY also has a *summary*, the state before it. Opening starts there, and
+so costs one listing and at most that many reads. Listings may lag, so the entry after the last
+listed one is also requested. A missing or unreadable entry below the *head*, the last entry, is
+recorded as damage, skipped and never rewritten.
 """
 
 from __future__ import annotations
@@ -336,10 +337,10 @@ class Log:
         return sorted(n for n in numbers if n is not None)
 
     def _spans(self, numbers: Iterable[int]) -> list[range]:
-        """Group entry numbers into ranges, split at gaps wider than LOG_SUMMARY_EVERY, so that the
-        listing bounds the reads.
+        """Group entry numbers into ranges, split at gaps wider than LOG_SUMMARY_EVERY.
 
-        A distant range without any valid entry is reported as damage and ignored.
+        With entries 0 to 9 and a file numbered 1,000,000, the numbers between are thus never read.
+        A distant range without a valid entry consists of *strays*, which are reported and ignored.
         """
         spans = [range(0)]
         for n in numbers:
@@ -349,6 +350,7 @@ class Log:
         return [spans[0], *(span for span in spans[1:] if self._is_ours(span))]
 
     def _is_ours(self, span: range) -> bool:
+        """Return True if the range has a valid entry. Otherwise record its strays."""
         strays: dict[str, str] = {}
         for n in span:
             try:

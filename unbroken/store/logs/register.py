@@ -21,7 +21,7 @@ _KEPT = 4
 
 _HINT = ".oldest"
 _HINT_EVERY = 256
-"""A listing passes over at most this many deleted versions. For a lease, that is 13 minutes."""
+"""A listing has to skip at most this many deleted versions. For a lease, that is 13 minutes."""
 
 
 class Versioned(NamedTuple):

@@ -1,12 +1,12 @@
 """Compress a checkpoint's chunks, and store them as lossless deltas, when `full_every` is set.
 
-The *base* of a delta is the same range of the same piece in the previous visible checkpoint.
+With `full_every="100 steps"` and a checkpoint every 20, step 100 is stored in full. Step 120 stores
+each chunk as a *delta* from its *base*, the same range of the same piece in the previous visible
+checkpoint. Step 140 builds on step 120, and so on. Such a *chain* ends at the next full checkpoint.
 
-Beyond the codec (`core.codec.planes`), a delta costs 0.14 s per GB to verify a base in memory, or a
-read of its chain, and memory for three more chunks.
-
-A base in memory is copied and hashed, because workers can overwrite its slot at any time, and
-holding the slot would block snapshots.
+The base comes from storage, or from the memory that it was written from (`Remembered`). A base in
+memory is copied and hashed, because workers can overwrite its slot at any time, and holding the
+slot would block snapshots. That costs 0.14 s per GB, and memory for three more chunks.
 """
 
 from __future__ import annotations
@@ -150,6 +150,7 @@ class Encoder:
             chunks, located = Chunks(tier, manifest), locate(manifest.chunks)
             for stored in manifest.pieces:
                 numbers = [extent.chunk for extent in stored.extents]
+                # Only a large piece that fills its chunks alone can serve as a base.
                 if stored.size_bytes > CHUNK_BYTES // 64 and all(
                     e.length == manifest.chunks[e.chunk].raw_bytes for e in stored.extents
                 ):
@@ -160,11 +161,13 @@ class Encoder:
     def __call__(self, chunk: Chunk) -> tuple[Chunk, Located | None]:
         """Return the encoded chunk and its delta base."""
         place = chunk.place
+        # The codec needs the bytes per number. A complex element has two numbers.
         width = 1 if place is None else min(8, ITEM_BYTES.get(place.piece.dtype, 1))
         width = (
             width // 2 if place is not None and place.piece.dtype.startswith("complex") else width
         )
         base = None if place is None else self._base(place)
+        # Choose from unverified bytes, so that the base is verified only if it is used.
         codec = choose(chunk.data, width, None if base is None else base.look())
         data = base.exact() if base is not None and codec in NEEDS_BASE else None
         if data is None and codec in NEEDS_BASE:

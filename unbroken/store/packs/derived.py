@@ -24,7 +24,7 @@ LEAST_BYTES = 256
 _MAX_TRIES = 4
 """Masters to compare in full with one copy.
 
-Several can have the same fingerprint if their values are constant.
+Several can have the same sample if their values are constant.
 """
 
 PieceKey = tuple[int | None, str]
@@ -73,6 +73,7 @@ class Copies:
         """Return the master that this piece is an exact copy of, or None."""
         rule = RULE_FOR[piece.dtype]
         found = self._masters.get((rank, piece.shape, piece.dtype, sample(data)), [])
+        # Try first the masters whose pointer has the copy's name in it.
         name = piece.pointer.rpartition("/")[2]
         for master in sorted(found, key=lambda part: name not in part.piece.pointer.split("/"))[
             :_MAX_TRIES

@@ -138,7 +138,8 @@ def check_index(manifest: Manifest, path: str) -> None:
 def check_against(index: CheckpointIndex, manifests: Sequence[Manifest], name: str) -> None:
     """Raise Damaged unless the index describes these manifests.
 
-    Digests of sharded tensors can only be checked against their data.
+    A shard must be neither empty nor its whole tensor. The digests of sharded tensors are not
+    checked here, because that needs their data.
     """
     *others, last = manifests
     holders = [{shard.node for shard in layout} for layout in index.layouts]

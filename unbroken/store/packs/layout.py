@@ -1,10 +1,15 @@
 """Cut a node's pieces into chunks and hash them, in one pass, as a checkpoint is written.
 
-A piece above SMALL_PIECE_BYTES is cut into chunks of CHUNK_BYTES of its own; smaller ones lie one
-after another, in pointer order, in shared chunks. Each *leaf* of 1 MiB is hashed once, for both the
-chunk's id and the piece's digest. Threads hash batches of chunks ahead of the caller, and the
-result does not depend on their number. Only shared chunks, and those that span two buffers, are
-copied.
+A large piece, such as a weight matrix, gets chunks of its own. Small pieces, such as step counts,
+lie one after another in *shared* chunks, in pointer order. Each *leaf* of 1 MiB is hashed once, for
+both the chunk's id and the piece's digest. Threads hash batches of chunks ahead of the caller, and
+the result does not depend on their number. Only shared chunks, and those that span two buffers, are
+copied in memory. Terms:
+
+    part      A piece with its bytes, which may lie in several buffers (*segments*).
+    grain     The chunk sizes to use.
+    derived   Of a half-precision piece: it equals a float32 piece, its *master*, after rounding.
+              It gets no chunks. Candidates are laid out *late*, when all masters have been seen.
 """
 
 from __future__ import annotations
@@ -48,7 +53,7 @@ _Owned = tuple[int | None, AnyPart]
 class _Batch(NamedTuple):
     """Consecutive chunks of a large piece, each as the views that make it up.
 
-    `source` is the piece's master, if it is a copy.
+    `source` names the master of a derived piece. `is_resident` is as in `Chunk`.
     """
 
     rank: int | None
@@ -72,10 +77,13 @@ class _Hashed(NamedTuple):
 class Layout:
     """Lays pieces out in chunks.
 
-    Iterating yields each distinct chunk once, in order, and starts afresh each time.
+    Iterating yields each distinct chunk once, in order, and starts afresh each time. Afterwards,
+    `pieces` has each piece's location, and `faults` the distinct problems that `look` has found.
 
-    Afterwards, `pieces` has each piece's location and `faults` the distinct findings of `look`.
-    With `derive`, exact half-precision copies of float32 pieces get no chunks.
+    Args:
+        logical, per_rank: The parts that belong to the whole job, and each rank's own.
+        look: Inspects the bytes of the logical parts.
+        derive: Look for derived pieces.
     """
 
     def __init__(
@@ -155,7 +163,7 @@ class Layout:
         self, rank: int | None, part: AnyPart, is_late: bool
     ) -> tuple[Sequence[Part], Derivation | None]:
         """Return the buffers that hold a part's bytes, which may not be verified yet, and its
-        master if it is a copy.
+        master if it is derived.
         """
         views = segments_of(part) or [Part(part.piece, bytes_of(part))]
         copies = self._copies

@@ -3,6 +3,9 @@
 Large pieces are read directly into their final memory. Several threads each take one chunk at a
 time: they read it, apply its deltas in order and hash the result, which verifies the whole chain.
 
+A chunk is hashed in *leaves* of 1 MiB, from which the piece's digest follows without a second pass.
+A piece's *extents* are the byte ranges of chunks that make it up.
+
 Files are not mapped. A mapped page can be evicted and read again after it was verified, and an I/O
 error there kills the process.
 """
@@ -53,8 +56,8 @@ def read_pieces(
 ) -> Iterator[tuple[StoredPiece, Buffer]]:
     """Yield pieces with their verified bytes, in the order of their chunks.
 
-    A derived half-precision copy comes right before its master, which must be read for it. A piece
-    of at least OWN_PAGES_BYTES is a view of new memory, which the caller may keep and modify.
+    A derived half-precision copy comes right before the float32 master that it is rounded from. A
+    piece of at least OWN_PAGES_BYTES is a view of new memory, which the caller may keep and modify.
 
     Memory: two pieces, and per thread one chunk, or three for deltas. An object store takes 72 MiB
     more.

@@ -1,6 +1,11 @@
 """Load and validate manifests, the files that list one node's pieces and chunks of a checkpoint.
 
-The same checks run before a manifest is written and after it is read.
+The same checks run before a manifest is written and after it is read. A manifest has a table of
+chunks, and gives each piece as *extents*, which are byte ranges of those chunks.
+
+A manifest is *partial* if it has only a part of the shared state, as when several nodes save. The
+state root then follows from all manifests together, or from the *index* (`index.py`), which the
+last one holds.
 """
 
 from __future__ import annotations
@@ -35,6 +40,7 @@ from unbroken.store.packs.shards import check_partials, check_shard, is_dcp_inde
 from unbroken.store.sealed import read_bounded, unseal
 
 _FEW, _READERS = 4, 16
+"""More than `_FEW` manifests are loaded by `_READERS` threads."""
 
 
 def roots(pieces: Iterable[StoredPiece], ranks: Sequence[int]) -> tuple[str, tuple[str, ...]]:

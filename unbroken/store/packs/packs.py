@@ -2,11 +2,12 @@
 
 A pack holds many chunks, so that a checkpoint costs only a handful of fsyncs. Its layout is:
 
-    0      header, 64 bytes: magic 16, format u32, min_reader u32, generation u64, nonce 16, zeros
-    4096k  chunks, each at a multiple of 4096, zeros between footer: JSON list of [id, offset,
-           stored_bytes, raw_bytes, codec]; from format 5 on as one zstd frame
-    -64    trailer: footer offset u64, footer length u64, digest of header and footer 32, zeros 8,
-           magic 8
+    header    64 bytes: magic 16, format u32, min_reader u32, generation u64, nonce 16, zeros
+    chunks    each at a multiple of 4096, with zeros between them
+    footer    a JSON list of [id, offset, stored_bytes, raw_bytes, codec], one *line* per chunk;
+              from format 5 on, compressed as one zstd frame
+    trailer   64 bytes: footer offset u64, footer length u64, digest of header and footer 32,
+              zeros 8, magic 8
 
 Numbers are little-endian. Every byte is covered: the header and footer by the trailer's digest,
 chunks by the digests in the footer, the rest is zero. A chunk's id in the footer is the digest of
@@ -124,7 +125,7 @@ class Read(NamedTuple):
 
 
 def chunk_leaves(data: Buffer) -> list[bytes]:
-    """Return a chunk's leaf digests. `join_leaves` turns them into its id."""
+    """Return the hash of each 1 MiB *leaf* of a chunk. `join_leaves` turns them into its id."""
     view = memoryview(data).cast("B")
     return [leaf_digest(view[i : i + LEAF_BYTES]) for i in range(0, max(1, len(view)), LEAF_BYTES)]
 

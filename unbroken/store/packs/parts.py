@@ -89,6 +89,7 @@ class Grain(NamedTuple):
         into equal chunks of at least `least_bytes`. With FINE, 8 MiB become 32 chunks of 256 KiB,
         and 1 MiB becomes 8 chunks of 128 KiB.
         """
+        # `size / num`, rounded up to a power of two.
         wanted = 1 << (-(-size // self.num) - 1).bit_length()
         if wanted > self.least_bytes or self.least_bytes == self.most_bytes:
             return min(self.most_bytes, max(self.least_bytes, wanted))

@@ -141,6 +141,8 @@ class ShardReader:
         in_order = sorted(enumerate(fragments), key=lambda pair: _position(pair[1]))
         for node, group in itertools.groupby(in_order, key=lambda pair: pair[1].node):
             manifest, chunks, _ = self.node(node)
+            # Read a piece whole if it is derived from a float32 master, or if it is large, wanted
+            # in full and can be read in place. Of the others, read only the wanted rows.
             entire: dict[str, list[tuple[int, Fragment]]] = {}
             by_rows = []
             for i, one in group:

@@ -68,6 +68,7 @@ class Bucket:
         # An attempt starts within two thirds of the timeout, and lasts at most one third.
         third = timeout_s / 3
         self._clients: dict[tuple[float, float, str], Any] = {}
+        # `_asking` retries a failed request, and `_once` does not.
         self._asking = self._opened(third, 2 * third)
         self._once = self._opened(third, 0)
         self._uplink = Uplink(self._clock)

@@ -98,6 +98,7 @@ class BlockWriter:
         self._queued += len(view)
 
     def _flush(self, *, direct: bool) -> None:
+        """Write the queue. O_DIRECT needs aligned offsets, so an uneven short write ends it."""
         self._close_block()
         done = 0
         while done < self._queued:

@@ -54,6 +54,7 @@ _PASSING = frozenset(
         errno.ETIMEDOUT,
     }
 )
+"""The errors that may pass by themselves, and so become Transient."""
 _TEMPORARY = re.compile(r"\..*\.(\d{1,10})-([0-9a-f]{8})-([0-9a-f]{8})\.tmp-[0-9a-f]+")
 T = TypeVar("T")
 

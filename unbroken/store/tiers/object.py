@@ -5,7 +5,7 @@ Put-if-absent uses the store's conditional put for objects up to CONDITIONAL_BYT
 are streamed after an existence check, which does not exclude a concurrent writer. Only packs and
 manifests are that large, and their names are never reused.
 
-Object stores cannot append. `append` creates an empty marker at `path` and numbered parts, each put
+Object stores cannot append. `append` creates an empty object at `path` and numbered parts, each put
 if absent, in the sibling folder `.parts-<name>`, because some servers forbid objects below `path`.
 `list`, `size` and `read` present them as one object.
 
@@ -241,8 +241,8 @@ class ObjectTier:
         size = self._bucket.size_if_there(path)
         if size is None:
             self._sizes.pop(path, None)
-            # If another writer has created the marker first, the put of the next part decides which
-            # of the two may append.
+            # If another writer has created the empty object first, the next part's put decides
+            # which of the two may append.
             with suppress(FileExistsError):
                 self._bucket.put_new(path, b"", self._nonces.nonce())
                 return

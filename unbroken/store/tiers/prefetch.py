@@ -87,9 +87,7 @@ class _Early(WrappedTier):
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _place(self, path: str, offset: int, length: int) -> None:
-        """Add a range to the last block if it is contiguous and fits, and otherwise start a new
-        block.
-        """
+        """Add a range to the last block if it follows closely and fits. Otherwise start a block."""
         if self._blocks:
             same, start, size = self._blocks[-1]
             if (

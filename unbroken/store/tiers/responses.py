@@ -38,6 +38,7 @@ _PASSING = frozenset(
         "IncompleteBody",
     }
 )
+"""The statuses and codes of failures that may pass by themselves."""
 _METADATA_HOST = "169.254.169.254"
 """Where the client asks for the role of an instance when it has no keys."""
 
