@@ -1,12 +1,16 @@
 """Create a branch: a new lineage in the same folder that shares a checkpoint with its parent.
 
-The shared checkpoint is the *base*. The branch's log entry is written first and protects the base's
-files from deletion. The parent's log is then read again to confirm that the base still exists.
-Packs (changed values only), manifest, journal and commit follow. Only the commit makes the branch
-visible, so the name can be reused after an interruption.
+For example, `branch(500, "low", set={"lr": 1e-5})` shares the files of step 500, its *base*, and
+stores only the new learning rate. The order is:
 
-An archived milestone is fetched before the branch entry. The parent may take its files for
-leftovers until then, so they are checked again afterwards.
+1. Write the branch's log entry, which protects the base's files from deletion.
+2. Read the parent's log again, to confirm that the base was not deleted before that.
+3. Write the packs (changed values only), the manifests, the journal and the commit.
+
+Only the commit makes the branch visible, so the name can be reused after an interruption.
+
+A milestone that only the run's copy has is downloaded before step 1. Until that step, the parent
+may delete those files as leftovers. So step 2 downloads again whatever is missing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,15 @@
 """Open generations, plan saves and commit them.
 
 `Store`, DCP and the agent all commit through `Committer`. `plan` tells the nodes what to write,
-and `commit` makes their files a checkpoint. `protocol.py` has the messages between the two.
+and `commit` makes their files a checkpoint. Terms, of which `protocol.py` has the first three:
+
+    holdings    Which boxes of which tensors a node has in memory.
+    ticket      The instructions for one save. Its *placement* says which node writes which box.
+    receipt     A node's summary of the manifest that it has written.
+    index       Which node has stored which box, and each whole tensor's digest. It is written as
+                one more manifest if there is a placement.
+    leaf        1 MiB of a whole tensor. The tensor's digest is built from its leaves' hashes, so it
+                does not depend on the sharding.
 """
 
 from __future__ import annotations

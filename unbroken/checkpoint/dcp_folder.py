@@ -185,8 +185,10 @@ class Shared:
             self.loaded = self.loaded._replace(passed_over=())
 
     def _base(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
-        """Return the checkpoint to roll back to before saving `step`, or None if `step` is the
-        newest. Raise Refused if none was loaded.
+        """Return the checkpoint to roll back to, or None if `step` is newer than all checkpoints.
+
+        Saving any other step is a rollback, which this process must ask for by loading that step
+        or an earlier one. It may also repeat its own last save. Otherwise this raises Refused.
         """
         last = saving.last
         if last is None or step > last.step:

@@ -1,7 +1,8 @@
 """Compare two checkpoints variable by variable, reading only chunks whose digests differ.
 
-Arrays are streamed, a few chunks at a time. Only sharded tensors, derived half-precision copies and
-their counterparts are held in memory whole.
+A manifest gives each piece as *extents*, which are byte ranges of chunks. Arrays are streamed along
+those, a few chunks at a time. Two kinds have no extents, so both sides are held in memory whole: a
+sharded tensor, and a half-precision copy that is *derived* by rounding float32 weights.
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ def compare(
     """
     ours, theirs = _sides(*a), _sides(*b)
     found: dict[Name, Difference] = {}
-    shared = [
+    changed = [
         name
         for name in ours.keys() & theirs.keys()
         if _is_other(ours[name].stored, theirs[name].stored)
@@ -108,10 +109,10 @@ def compare(
             after=form if is_added else "",
         )
     num_ranks = [1 + max((rank for _, rank in sides), default=0) for sides in (ours, theirs)]
-    moved = {pointer.rpartition("/")[0] for pointer, _ in found}
-    for name in sorted(shared, key=lambda name: _place(ours[name])):
+    changed_containers = {pointer.rpartition("/")[0] for pointer, _ in found}
+    for name in sorted(changed, key=lambda name: _place(ours[name])):
         mine, other = ours[name], theirs[name]
-        if mine.stored.piece.dtype in _CONTAINERS and name[0] in moved:
+        if mine.stored.piece.dtype in _CONTAINERS and name[0] in changed_containers:
             continue  # reported through its added or removed children
         difference = _difference(a[0], mine, b[0], other)
         # In format 3, equal tensors on two meshes have different digests.

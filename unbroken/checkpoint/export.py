@@ -49,7 +49,10 @@ def export(
     optimizer: bool = False,
     nonces: Nonces,
 ) -> Export:
-    """Implement `Archive.export`: write under a temporary name, then publish as `target`."""
+    """Implement `Archive.export`: write under a temporary name, then publish as `target`.
+
+    `root` is the run's folder, which must not contain `target`.
+    """
     target = check_request(target, format, root)
     from unbroken.state import portable, pretrained
     from unbroken.state.megatron import export as megatron
@@ -58,7 +61,8 @@ def export(
         progress.begin(f"Reading step {commit.step}", commit.size_bytes, "bytes")
         if format != "megatron":
             records = reader.read_commit(repository, commit, megatron.is_record)
-            # The optimizer has most of the bytes. Where the layout is a run's own, it is not read.
+            # The optimizer has most of the bytes, so skip it if it is unwanted and its pointer is
+            # known. That is so for a training run, which has "units", but not for a Store.
             is_run = "units" in repository.facts.options and not megatron.is_of_megatron(records)
             unread = (portable.OPTIMIZER_STATE,) if is_run and not optimizer else ()
             return reader.read_commit(

@@ -1,13 +1,14 @@
 """Change hyper-parameters in a stored state by name, for `Archive.branch(set={"lr": 1e-4})`.
 
 These are pure functions from pieces to changed pieces. A value keeps its type, except that a float
-may replace an integer such as torch's default `weight_decay=0`. Each change is reported as
-(pointer, before, after).
+may replace an integer such as torch's default `weight_decay=0`. The names are:
 
-    lr             every group of every optimizer            0.lr        group 0
-    disc.lr        every group of optimizer "disc"           disc.0.lr   one group of it
-    /scheduler/base_lrs/0                                    exactly this piece, beneath
-                                                             /optimizer/groups or /scheduler
+    lr                      in every parameter group of every optimizer
+    0.lr                    in group 0
+    disc.lr, disc.0.lr      in every group, or in group 0, of the optimizer "disc"
+    /scheduler/base_lrs/0   exactly this piece, beneath /optimizer/groups or /scheduler
+
+A group's *top* is its pointer, such as `/optimizer/groups/0`.
 """
 
 from __future__ import annotations
@@ -56,20 +57,25 @@ def change_settings(pieces: Pieces, wanted: Mapping[str, Any]) -> Changed:
 
     Raise ValueError for an unknown name or unsuitable value.
     """
-    found = _Settings(pieces)
+    settings = _Settings(pieces)
     new: dict[str, Any] = {}
     for name, value in wanted.items():
-        for pointer in found.pointers(name):
-            new |= found.fitted(pointer, value, name)
-    new |= _following(found, new, wanted)
-    told = []
+        for pointer in settings.pointers(name):
+            new |= settings.fitted(pointer, value, name)
+    new |= _following(settings, new, wanted)
+    changes = []
     for pointer in sorted(new):
-        before = found.value(pointer)
+        before = settings.value(pointer)
         if not _same(before, new[pointer]):
-            told.append(Change(pointer=pointer, before=_shown(before), after=_shown(new[pointer])))
+            changes.append(
+                Change(pointer=pointer, before=_shown(before), after=_shown(new[pointer]))
+            )
     return Changed(
-        {change.pointer: found.piece_of(change.pointer, new[change.pointer]) for change in told},
-        tuple(told),
+        {
+            change.pointer: settings.piece_of(change.pointer, new[change.pointer])
+            for change in changes
+        },
+        tuple(changes),
     )
 
 
@@ -178,8 +184,10 @@ class _Settings:
 
 
 def _following(found: _Settings, new: Mapping[str, Any], wanted: Iterable[str]) -> dict[str, Any]:
-    """Scale `initial_lr` and the scheduler's `base_lrs` and `_last_lr` along with a learning rate,
-    so the schedule keeps its shape.
+    """Return the values that must follow a new learning rate, so the schedule keeps its shape.
+
+    If `lr` is halved, so are `initial_lr` and the scheduler's `base_lrs` and `_last_lr`. `new` has
+    the user's values by pointer, and `wanted` the names that the user gave.
 
     Raises ValueError for a scheduler that stores rates elsewhere, because only the user knows which
     of them to change.

@@ -1,11 +1,14 @@
 """Hash a node's share of each sharded tensor during a save.
 
 A *leaf* is a 1 MiB block of the full tensor's bytes. The committer joins the digests of a tensor's
-leaves into one digest, which therefore does not depend on how the tensor is sharded.
+leaves into one digest, which therefore does not depend on how the tensor is sharded. A `Tiling`
+says which node has which shard, and which *spans* (runs of leaves) each node hashes.
 
-A leaf that is also a chunk was hashed when it was written. Other leaves in this node's rows are
-hashed in place, in several threads. Only the rest is assembled, with the bytes of other nodes where
-it has to be.
+A node gets each digest in the cheapest of three ways:
+
+1. A leaf that is exactly a chunk was hashed when it was written. The chunk's id is its digest.
+2. Other leaves in this node's rows are hashed in place, in several threads.
+3. The rest is assembled first. A leaf that ends in the next node's rows needs that node's bytes.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Write one node's share of a checkpoint. `Store`, DCP and the agent all save through `NodeWriter`.
 
+A `Ticket` from the committer says which boxes of which tensors this node writes: its *placement*.
+The node writes those as packs and one manifest, its *share*, and answers with a `Receipt`.
+
 If writing a pack fails, the retry hashes the state again, because keeping the open packs would take
 up to 2 GiB when chunks are encoded. Completed packs are not written again.
 
@@ -202,7 +205,8 @@ def _share(
 ) -> Iterator[tuple[AnyPart, memoryview | None]]:
     """Yield the parts to write, with their bytes if those stay in memory.
 
-    Pieces that the placement omits are written whole.
+    Pieces that the placement omits are written whole. With `tiled`, boxes are split by columns.
+    Otherwise they are split where a 1 MiB leaf of the tensor begins (see `leaves.py`).
     """
     own = [
         [Box(shard.offsets, shard.shape) for shard in layout if shard.node == node]

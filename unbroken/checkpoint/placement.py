@@ -68,7 +68,9 @@ def holdings_of(pieces: Iterable[Piece]) -> Holdings:
 def place(holdings: Sequence[Holdings]) -> Placement:
     """Assign every box to one node.
 
-    Equal catalogs, and tensors that are sharded alike, are processed once.
+    A tensor that several nodes hold has several *replicas*, each a complete layout. Large tensors
+    go, largest first, to the replica whose first node has the fewest bytes so far. A small one goes
+    to the first replica. A *catalog* is a node's list of pieces, and equal ones are processed once.
 
     Raises:
         CheckFailed: The shards of a tensor do not tile it.
@@ -76,36 +78,37 @@ def place(holdings: Sequence[Holdings]) -> Placement:
     catalogs: dict[bytes, list[int]] = {}
     for node, one in enumerate(holdings):
         catalogs.setdefault(one.catalog, []).append(node)
-    nodes = list(catalogs.values())
+    nodes_by_catalog = list(catalogs.values())
     pieces = _merge(catalogs)
     halves = {
         (p.pointer.rpartition("/")[2], p.shape)
         for p, _ in pieces
         if p.dtype in RULE_FOR and p.kind == "parameter"
     }
-    options: dict[_Sources, list[Layout]] = {}
-    chosen: dict[tuple[str, tuple[int, ...]], int] = {}
-    load: Counter[int] = Counter()
+    replicas_by_sources: dict[_Sources, list[Layout]] = {}
+    replica_by_family: dict[tuple[str, tuple[int, ...]], int] = {}
+    assigned_bytes: Counter[int] = Counter()
     layouts: dict[Layout, int] = {}
     placed = []
     for piece, sources in sorted(pieces, key=lambda pair: (-size_of(pair[0]), pair[0].pointer)):
-        if sources not in options:
-            options[sources] = _replicas(
+        if sources not in replicas_by_sources:
+            replicas_by_sources[sources] = _replicas(
                 piece,
                 sorted(
                     (node, holdings[node].boxes[at])
                     for catalog, at in sources
-                    for node in nodes[catalog]
+                    for node in nodes_by_catalog[catalog]
                 ),
             )
-        replicas = options[sources]
+        replicas = replicas_by_sources[sources]
         layout = replicas[0]
         if is_large(size_of(piece)):
-            loads = [load[replica[0].node] for replica in replicas]
+            loads = [assigned_bytes[replica[0].node] for replica in replicas]
             layout = replicas[
-                chosen.setdefault(_family(piece, halves), loads.index(min(loads))) % len(replicas)
+                replica_by_family.setdefault(_family(piece, halves), loads.index(min(loads)))
+                % len(replicas)
             ]
-            load[layout[0].node] += size_of(piece)
+            assigned_bytes[layout[0].node] += size_of(piece)
         placed.append((piece, layouts.setdefault(layout, len(layouts))))
     return Placement(tuple(placed), tuple(layouts))
 

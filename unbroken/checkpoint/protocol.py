@@ -1,7 +1,8 @@
 """The three messages of a save. None of them carries tensor data.
 
-each node  -- Holdings -->  Committer.plan  -- Ticket -->  NodeWriter.write  -- Receipt -->
-    Committer.commit
+Holdings   from each node to `Committer.plan`
+Ticket     from `Committer.plan` to each node's `NodeWriter.write`
+Receipt    from each `NodeWriter.write` to `Committer.commit`
 """
 
 from __future__ import annotations

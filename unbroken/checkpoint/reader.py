@@ -251,7 +251,9 @@ def newest_good(
     lossy: bool = False,
     below: int | None = None,
 ) -> Found[T]:
-    """Return the result of `read_newest`, with interrupted saves among the skipped.
+    """Read the newest intact checkpoint, or the newest before step `below`.
+
+    Saves that were interrupted before their commit are reported as passed over too.
 
     Raises NoCheckpoint with all reasons.
     """

@@ -291,7 +291,11 @@ class Copies:
         )
 
     def _in_turn(self, work: Callable[[], T], timeout_s: float) -> T:
-        """Run an action that may need the lease, retrying while another local process holds it."""
+        """Run an action that may need the folder's lease, the lock of its one writer.
+
+        If another process has the lease, the action is repeated for up to `timeout_s`. After the
+        first few tries, that goes on only while the holder is alive on this host.
+        """
         begin_s = self._clock.monotonic()
         num_tries = 0
         is_told = False

@@ -122,7 +122,7 @@ def newest(
 ) -> Choice | None:
     """Return the newest candidate up to step `at_most` that is not excluded, or None.
 
-    At the same step, memory is preferred to disk.
+    Within a step, the state at the boundary beats an early snapshot. After that, memory beats disk.
 
     `commits` must be in ascending order.
     """
@@ -233,6 +233,7 @@ def choose(
         if (at_most is None or cut.step <= at_most) and (reason := _off_lineage(cut, state)):
             passed.setdefault(cut.key, reason)
     if best := newest(memory, commits, passed, at_most):
+        # If resuming from an early snapshot has just failed, fall back to a step's boundary.
         older = newest(_at_boundaries(memory), _at_boundaries(commits), passed, at_most)
         if older is not None and not is_after_outage and _has_failed_early(best, state, last_step):
             passed[best.key] = (
@@ -274,8 +275,10 @@ def _nothing_usable(
     restart_count: int,
     witnessed: bool,
 ) -> Choice:
-    promised = state is not None and bool(state.commits or state.condemned or state.pruned)
-    if promised:
+    has_had_checkpoints = state is not None and bool(
+        state.commits or state.condemned or state.pruned
+    )
+    if has_had_checkpoints:
         tried = "\n".join(f"  {text}" for text in _listing(passed)) or "  (none is left in the log)"
         remedy = (
             "A fresh start needs another folder; a branch can be removed (unbroken branch "

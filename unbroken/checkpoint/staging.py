@@ -119,8 +119,8 @@ class Staging:
 class Buffers:
     """A Store's two staging buffers. The second is allocated when two saves overlap.
 
-    With `keeps_last` it is also allocated if twice its size is free, so that the last state stays
-    in memory as the base for deltas.
+    With `keeps_last`, saves alternate between the two, so that the last state stays in memory as
+    the base for deltas. The second is allocated for that only if twice its size is free.
     """
 
     def __init__(self, *, keeps_last: bool) -> None:

@@ -491,8 +491,10 @@ class Store:
         return self._saving
 
     def _base(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
-        """Return the checkpoint to roll back to before saving `step`, or None if `step` is the
-        newest. Raise Refused if none was loaded.
+        """Return the checkpoint to roll back to, or None if `step` is newer than all saves.
+
+        Saving any other step is a rollback, which the caller must ask for by loading that step or
+        an earlier one. Otherwise this raises Refused.
         """
         last = saving.last
         newest = (
@@ -566,7 +568,7 @@ class Store:
                 _warn(notes, 2)
 
     def _pass_over(self, found: Found[Any], damage: Sequence[str]) -> None:
-        """Warn once of what was skipped, and withdraw it if this Store may write."""
+        """Warn once of what was skipped, and mark it as damaged if this Store may write."""
         reasons = [str(bad) for bad in found.passed_over]
         reasons += [
             f"log: {text}" for text in damage if not any(text in reason for reason in reasons)

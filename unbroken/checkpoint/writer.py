@@ -1,5 +1,8 @@
-"""Own a lineage without an agent, as `Store` and DCP do: hold its lease and run its `Committer` in
-this process.
+"""Write a lineage's checkpoints without an agent, as `Store` and DCP do.
+
+`CheckpointWriter` holds the *lease*, the lock that keeps other writers out of the folder, and runs
+the `Committer` in this process. A `Store` calls `save`, and then `collect` to delete old
+checkpoints. DCP's ranks write their own files, so it calls `prepare` and `commit` instead.
 """
 
 from __future__ import annotations
@@ -208,10 +211,14 @@ class CheckpointWriter:
         logged: Mapping[str, Value] | None = None,
         stays: Callable[[], bool] | None = None,
     ) -> None:
-        """Write and commit a checkpoint with its `logged` metrics, rolling back to `base` if given.
+        """Write and commit a checkpoint. After an error, the next save opens a new generation.
 
-        `stays` reports later whether the parts are still in memory to serve as the base for deltas.
-        After an error, the next save opens a new generation.
+        Args:
+            parts: The state's pieces with their bytes.
+            base: The checkpoint to roll back to first, or None to continue from the newest.
+            loaded_root: The state root of what the caller has loaded, or "", for the journal.
+            logged: The step's metrics.
+            stays: Reports later whether `parts` are still in memory, for the next save's deltas.
         """
         try:
             journal = self.prepare(step, base, loaded_root)
@@ -316,7 +323,7 @@ class CheckpointWriter:
             )
 
     def condemn(self, passed_over: Iterable[PassedOver]) -> None:
-        """Withdraw damaged checkpoints in the log, so that nothing builds on their chunks.
+        """Mark checkpoints as damaged in the log, so that nothing builds on their chunks.
 
         The next save begins a new generation.
 

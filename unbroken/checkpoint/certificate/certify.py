@@ -14,6 +14,10 @@ Grades:
 - "approximate" is "sequence" for a run in which `--compensate reweight` or `extrapolate` replaced
   some gradients.
 - "none" means that the checks for "sequence" failed.
+
+A step *survives* if the newest checkpoint descends from it. If a job fails after step 12 and
+resumes from step 10, its first steps 11 and 12 are *superseded*, and their *replays* survive. An
+`Attempt` is one generation's part of that history.
 """
 
 from __future__ import annotations
@@ -225,7 +229,7 @@ def certify(
     """
     repository = Repository.open(tier, lineage)
     history, problems = _examine(repository)
-    sequence = not problems
+    is_sequence_sound = not problems
     repeated = list(repeated_steps(history))
     superseded_equal = all(one.is_equal for one in repeated) if repeated else None
     losses_equal = root_equal = None
@@ -241,12 +245,12 @@ def certify(
                 "deterministic"
             )
     certified, skipped = not problems, history.skipped()
-    lossy = [_lossy_base(one.lineage, *base) for one in history.chain() for base in one.lossy]
+    lossy_bases = [_lossy_base(one.lineage, *base) for one in history.chain() for base in one.lossy]
     grade: Grade = (
         "none"
-        if not sequence
+        if not is_sequence_sound
         else "tolerance"
-        if lossy
+        if lossy_bases
         else "exact"
         if certified and against is not None
         else "sequence"
@@ -258,7 +262,7 @@ def certify(
         differences.append(f"{INEXACT_RESUME}: a step was recomputed with a different loss")
     resumes = judge_resumes(history, repeated, repository.facts.options)
     approximations = [one for part in history.chain() for one in part.approximations]
-    if approximations and sequence:
+    if approximations and is_sequence_sound:
         grade = "approximate"
     if grade == "sequence" and any(resume.verdict == "inexact" for resume in resumes):
         grade = "inexact"
@@ -294,7 +298,7 @@ def certify(
         quantised=[
             commit.step for commit in repository.visible(lossy=True) if not is_exact(commit)
         ],
-        lossy_bases=lossy,
+        lossy_bases=lossy_bases,
         corruptions=[corruption for one in history.chain() for corruption in one.corruptions],
         approximations=approximations,
         rescues=_rescues(history),
@@ -339,13 +343,13 @@ def _examine(repository: Repository) -> tuple[History, list[str]]:
     history = read_history(
         repository, expected_units(repository.facts.options, stored_skips(repository))
     )
-    stored = [f"{path}: {reason}" for path, reason in report.bad]
-    told = [problem for problem in history.problems if problem not in stored]
+    of_files = [f"{path}: {reason}" for path, reason in report.bad]
+    of_history = [problem for problem in history.problems if problem not in of_files]
     if history.final is None:
-        told.append("no checkpoint is visible: nothing is proven")
+        of_history.append("no checkpoint is visible: nothing is proven")
     elif not records_steps(repository):
-        told.append(NO_STEPS)
-    return history, stored + told
+        of_history.append(NO_STEPS)
+    return history, of_files + of_history
 
 
 def _compare(
@@ -358,15 +362,15 @@ def _compare(
     other, problems = _examine(reference)
     problems = [f"reference: {problem}" for problem in problems]
     losses_equal = _losses_equal(history.losses(), other.losses(), problems)
-    elsewhere = sorted(
+    skipped_in_one = sorted(
         step
         for step in history.skipped().keys() ^ other.skipped().keys()
         if step <= history.final_step
     )
-    if elsewhere:
+    if skipped_in_one:
         problems.append(
-            f"step {elsewhere[0]}: skipped in one of both runs and applied in the other "
-            f"({len(elsewhere)} such steps)"
+            f"step {skipped_in_one[0]}: skipped in one of both runs and applied in the other "
+            f"({len(skipped_in_one)} such steps)"
         )
     mine, theirs = history.roots(), other.roots()
     differing = {step for step in mine.keys() & theirs.keys() if mine[step] != theirs[step]}

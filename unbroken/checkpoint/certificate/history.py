@@ -282,7 +282,11 @@ def _inherit(
 
 
 class _Reader:
-    """Reads one generation's journal into its attempt."""
+    """Reads one generation's journal into its attempt, and adds what is wrong to the history.
+
+    Each commit records the journal's length and its *head*, the hash of the lines up to there. Both
+    are checked here. Steps after `stop` are ignored, because a branch does not share them.
+    """
 
     def __init__(
         self,
@@ -443,6 +447,7 @@ class _Reader:
         if record.status == "skipped":
             attempt.skipped[record.step] = record.reason or ""
         clock = record.clock
+        # The clock lists (generation, step, number of ranks there). One entry must have all ranks.
         if len(clock) != 1 or clock[0] != (generation.number, record.step, generation.world_size):
             self._problem(
                 f"{self._path} line {number}: the ranks' clock {clock} is not a cut of all ranks "
@@ -499,7 +504,14 @@ class _Reader:
 
 
 def _check_bases(history: History) -> None:
-    """Check that each generation loaded the state root that its ancestor saved at that step."""
+    """Check that each generation loaded the state root that its ancestor saved at that step.
+
+    The comparison is left out if the generation:
+
+    - has loaded that ancestor's own memory snapshot, whose checksums the ranks have compared
+    - has loaded an early snapshot of that step, whose root some generation has recorded
+    - lacks a root to compare, and a later generation has resumed from before that step
+    """
     by_number = {attempt.generation.number: attempt for attempt in history.own}
     for attempt in history.own:
         begin = attempt.begin
@@ -508,8 +520,7 @@ def _check_bases(history: History) -> None:
         saver, saved = _saved(attempt, by_number)
         loaded: str | None = begin.loaded_root
         if isinstance(number := attempt.loaded_generation, int) and number in by_number:
-            # The ranks have compared the checksums. The snapshot may never get a root, because a
-            # node or the storage can fail while it is written.
+            # The snapshot may never get a root: a node or the storage can fail while it is written.
             if number == saver:
                 continue
             loaded = by_number[number].roots.get(attempt.base)

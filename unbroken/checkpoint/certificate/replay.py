@@ -4,6 +4,9 @@ state root.
 `unbroken materialize` replays steps to recompute a checkpoint that is not stored. `Check` compares
 each step in the worker, and `prove` compares both journals afterwards.
 
+The steps to compare are the *surviving* ones, which no restart or rollback has discarded. Two
+histories have *parted* at the first value that differs.
+
 A loss depends on the state before its step's update, and a root on the state after it. A step with
 a recorded root is verified by that root, and any other by all losses up to it.
 """
@@ -159,11 +162,11 @@ def recorded(repository: Repository, after: int, last: int) -> Recorded:
 
     Raises Damaged if they are incomplete.
     """
-    told = Surviving(repository, after, last)
+    steps = Surviving(repository, after, last)
     has_losses = False
-    for step in told:
+    for step in steps:
         has_losses = has_losses or step.loss != NO_LOSS
-    return Recorded(roots=told.roots, has_losses=has_losses, differences=told.differences)
+    return Recorded(roots=steps.roots, has_losses=has_losses, differences=steps.differences)
 
 
 def replayable(repository: Repository) -> list[Replayable]:
@@ -177,9 +180,9 @@ def replayable(repository: Repository) -> list[Replayable]:
             continue
         problem, roots = "", []
         try:
-            told = recorded(repository, base.step, following.step)
-            roots = sorted(step for step in told.roots if step < following.step)
-            if not told.has_losses and not roots:
+            evidence = recorded(repository, base.step, following.step)
+            roots = sorted(step for step in evidence.roots if step < following.step)
+            if not evidence.has_losses and not roots:
                 problem = "no loss was given and no state root is recorded: nothing to compare with"
         except Damaged as damaged:
             problem = str(damaged)
@@ -199,13 +202,13 @@ def replayable(repository: Repository) -> list[Replayable]:
 
 def parted(ours: StepRecord, theirs: StepRecord) -> Parted | None:
     """Return the first difference between a replayed step and its record, `theirs`, or None."""
-    told = (
+    compared = (
         ("samples", " ".join(fold_digests(ours.units)), " ".join(fold_digests(theirs.units))),
         ("number of samples", str(ours.num_samples), str(theirs.num_samples)),
         ("loss", _loss(ours), _loss(theirs)),
         ("status", ours.status, theirs.status),
     )
-    for what, mine, other in told:
+    for what, mine, other in compared:
         if mine != other:
             return Parted(step=theirs.step, what=what, recorded=other, replayed=mine)
     return None
@@ -257,8 +260,9 @@ class Check:
 
     `found` holds the first divergence.
 
-    A step that was skipped after a late-detected anomaly is at first applied in the replay too. The
-    rollback then starts a new `Check`.
+    A run may apply step 7, notice an anomaly later, roll back and skip step 7. The replay applies
+    it at first too, and so differs from the record. That is only a *doubt*, and comparing pauses.
+    The rollback starts a new `Check`. If none comes by the last step, the doubt becomes `found`.
     """
 
     def __init__(self, source: Repository, after: int, last: int) -> None:

@@ -1,8 +1,12 @@
 """Say of each resume whether it is verified, not verified or inexact (invariant I34).
 
-verified       a step that was computed after the restore equals its first attempt
-not verified   no step could be compared, or some named state may matter only later
-inexact        a comparison has differed, or a known change alters the result
+    verified       a step that was computed after the restore equals its first attempt
+    not verified   no step could be compared, or some named state may matter only later
+    inexact        a comparison has differed, or a known change alters the result
+
+For example, generation 0 fails after step 12, and generation 1 resumes from step 10. The first
+steps 11 and 12 are then *superseded*, and their repetitions *survive*. Equal losses verify the
+resume. An `Attempt` is one generation, and its steps after `base` and up to `end` survive.
 """
 
 from __future__ import annotations
@@ -55,19 +59,25 @@ class RepeatedStep(NamedTuple):
 
 
 def repeated_steps(history: History) -> Iterator[RepeatedStep]:
-    """Yield the superseded steps whose loss must equal that of their replay.
+    """Yield the superseded steps whose loss must equal that of their repetition.
 
-    That ends at the first step that only one side skipped, because of a late-detected anomaly,
-    since the weights differ from there. It also ends at a resume from a quantised checkpoint, and
-    at steps that were discarded as corrupt.
+    A generation's steps are no longer comparable from the first one that:
+
+    - was discarded as corrupt
+    - only one side has skipped, after an anomaly that was detected late, so that the weights differ
+    - was repeated from a quantised checkpoint
     """
     surviving, skipped = history.losses(), history.skipped()
     lossy = [attempt for one in history.chain() for attempt, _ in one.lossy]
-    trusted = len(surviving)
+    last_trusted_step = len(surviving)
     for attempt in reversed(history.attempts):
-        trusted = trusted if attempt.verified_step is None else min(trusted, attempt.verified_step)
+        last_trusted_step = (
+            last_trusted_step
+            if attempt.verified_step is None
+            else min(last_trusted_step, attempt.verified_step)
+        )
         for step, loss in () if attempt.is_halted else attempt.superseded():
-            if step > trusted or (step in attempt.skipped) != (step in skipped):
+            if step > last_trusted_step or (step in attempt.skipped) != (step in skipped):
                 break
             if any(
                 attempt.generation.number < later.generation.number and step > later.base
@@ -101,6 +111,7 @@ def judge_resumes(
                 reason = f"step {differing_step} was recomputed with a different loss"
                 findings.append(Finding.differed(reason))
             # Two resumes from one snapshot lose the same state, so their agreement proves nothing.
+            # The earlier one must have begun before it, restored nothing, or been compared itself.
             is_compared = any(
                 first.base < attempt.base or not _has_restored(first) or id(first) in compared
                 for first in _equal_attempts(part, attempt, repeated)

@@ -4,6 +4,9 @@
 `pickles` parses the metadata as data and accepts only DCP's own classes, so nothing is unpickled.
 Each item is a torch.save value at an offset in a file. Sharded tensors are assembled, and every
 element must occur exactly once.
+
+In the parsed metadata, a `Made` is an object that the pickle would construct, a `Table` is a dict,
+and a `Global` is the name of a class. A *chunk* is DCP's word for a shard of a tensor.
 """
 
 from __future__ import annotations
@@ -185,22 +188,25 @@ class _Reader:
     def _form(self, name: str, kind: Made) -> _Tensor:
         fields = self._fields(kind, "TensorStorageMetadata")
         properties = fields.get("properties")
-        told = (
+        dtype_global = (
             properties.state[0]
             if isinstance(properties, Made)
             and isinstance(properties.state, tuple)
             and properties.state
             else None
         )
-        dtype = told.name.removeprefix("torch.") if isinstance(told, Global) else ""
+        dtype = dtype_global.name.removeprefix("torch.") if isinstance(dtype_global, Global) else ""
         chunks = fields.get("chunks")
         if dtype not in tensors.DTYPES or not isinstance(chunks, list):
             raise self._damaged(f"{name!r} has no dtype or no chunks")
         boxes = []
         for chunk in chunks:
-            told_of = self._fields(chunk, "ChunkStorageMetadata")
+            chunk_fields = self._fields(chunk, "ChunkStorageMetadata")
             boxes.append(
-                (self._sizes_of(told_of.get("offsets")), self._sizes_of(told_of.get("sizes")))
+                (
+                    self._sizes_of(chunk_fields.get("offsets")),
+                    self._sizes_of(chunk_fields.get("sizes")),
+                )
             )
         return _Tensor(dtype, self._sizes_of(fields.get("size")), tuple(boxes))
 

@@ -4,8 +4,9 @@ and optimizer state.
 A folder holds tags (`global_step500/`) and `latest`, which names the newest. In a tag,
 `*model_states.pt` has names and shapes, and `*optim_states.pt` each rank's part of the float32
 master weights and moments. Up to ZeRO 2 that is a slice of one vector per parameter group; in ZeRO
-3 it is a slice of every parameter. Source: DeepSpeed's `zero_to_fp32.py`, which does this for
-weights.
+3 it is a slice of every parameter. DeepSpeed's `zero_to_fp32.py` does the same for the weights.
+
+Below, `told` is the content of rank 0's model file. A *deferred* tensor is read only when used.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ _ITS_OWN = frozenset({
     "ds_config", "ds_version", "universal_checkpoint_info", "sparse_tensor_module_names",
     "global_steps",
 })  # fmt: skip
+"""The keys of a model file that DeepSpeed writes for itself. All others are passed on."""
 
 Shapes = Mapping[str, Sequence[int]]
 
@@ -180,17 +182,19 @@ def _joined(
             f"was written by {count} ranks, and has the optimizer files of {len(ranks)}",
         )
     shapes: list[Shapes] = told["param_shapes"]
-    bases = [
+    base_optimizers = [
         rank["optimizer_state_dict" if stage == 3 else "base_optimizer_state"] for rank in ranks
     ]
-    saved = bases[0]["param_groups"] if isinstance(bases[0], dict) else []
+    saved_groups = (
+        base_optimizers[0]["param_groups"] if isinstance(base_optimizers[0], dict) else []
+    )
     numbers = (
-        [group["params"] for group in saved]
+        [group["params"] for group in saved_groups]
         if stage == 3
         else [[number] for number in range(len(shapes))]
     )
     # ZeRO 3 may list the shapes by sub-group. Merge them into the optimizer's groups.
-    if stage == 3 and saved and len(shapes) == sum(map(len, numbers)):
+    if stage == 3 and saved_groups and len(shapes) == sum(map(len, numbers)):
         shapes = [
             {name: shape for number in group for name, shape in shapes[number].items()}
             for group in numbers
@@ -213,10 +217,10 @@ def _joined(
         name: _as_float32(value) if value.is_floating_point() else value
         for name, value in model.items()
     }
-    if not saved:
+    if not saved_groups:
         notes.append("its optimizer state has an unknown format, and is left out")
         return model, None
-    return model, _optimizer(groups, saved, [base["state"] for base in bases])
+    return model, _optimizer(groups, saved_groups, [base["state"] for base in base_optimizers])
 
 
 def _optimizer(

@@ -1,10 +1,12 @@
 """Implement `start_from=`: load a checkpoint into a new run's live model, optimizer and so on.
 
-Everything is compared first, and one error lists all mismatches.
+The checkpoint is the *source*. One function for each kind of state compares it with the live
+objects, and adds mismatches or pending loads to a `_Plan`. The loads run only if nothing
+mismatches. Otherwise one error lists all mismatches, and the live objects are unchanged.
 
 Weights are matched by name. Optimizer state is matched by name if the source has names, otherwise
-by parameter order. The step and the data position are not imported: the run starts at step 0, at
-the beginning of its data.
+by parameter order. The step and the data position are not loaded here. Unless the loop takes them
+over itself (`StartFrom.goes_on`), the run starts at step 0, at the beginning of its data.
 """
 
 from __future__ import annotations
@@ -192,9 +194,9 @@ def _load(state: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) ->
             f"{error}); create them all again, and leave that part out with take="
         ) from error
     if parts.progress and not spec.goes_on:
-        told = ", ".join(f"{name} {value}" for name, value in parts.progress.items())
+        saved_at = ", ".join(f"{name} {value}" for name, value in parts.progress.items())
         plan.report["notes"].append(
-            f"the source was saved at {told}; this run counts its own steps from 0, and starts "
+            f"the source was saved at {saved_at}; this run counts its own steps from 0, and starts "
             "its data from the beginning"
         )
     report = StartReport(
@@ -329,15 +331,18 @@ def _schedulers(training_state: TrainingState, parts: Parts, spec: StartFrom, pl
     for key, scheduler in live.items():
         label = f"scheduler {key}".strip()
         now, saved = scheduler.state_dict(), loaded(parts.schedulers[key])
-        gone, new = sorted(set(saved) - set(now) - _LOOSE), sorted(set(now) - set(saved) - _LOOSE)
-        kinds = [
+        only_saved, only_live = (
+            sorted(set(saved) - set(now) - _LOOSE),
+            sorted(set(now) - set(saved) - _LOOSE),
+        )
+        of_other_kind = [
             name for name in sorted(set(saved) & set(now)) if not _same_kind(now[name], saved[name])
         ]
-        if gone or new or kinds:
-            why = [f"has {gone}, which the live one lacks"] * bool(gone) + [f"lacks {new}"] * bool(
-                new
-            )
-            why += [f"has values of another kind for {kinds}"] * bool(kinds)
+        if only_saved or only_live or of_other_kind:
+            why = [f"has {only_saved}, which the live one lacks"] * bool(only_saved) + [
+                f"lacks {only_live}"
+            ] * bool(only_live)
+            why += [f"has values of another kind for {of_other_kind}"] * bool(of_other_kind)
             plan.wrong.append(f"{label}: another class or version: the source {'; '.join(why)}")
             continue
         plan.report["taken"].append(label)

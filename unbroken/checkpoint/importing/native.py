@@ -1,6 +1,7 @@
 """Read one of unbroken's own checkpoints as an import source, as for `start_from="runs/a@500"`.
 
 A Store's state is returned as it was saved. A run's is converted to torch's state dicts.
+`open_source` in `foreign.py` describes the arguments `lossy`, `lazy` and `below`.
 """
 
 from __future__ import annotations
@@ -127,6 +128,7 @@ def _open_lazily(
     """Return the pieces, and deferred tensors for the large ones, whose pieces have no bytes."""
     state = reader.open_checked(repository, commit)
     tree = DcpTree(state) if is_dcp(state) else None
+    # Maps each pointer in the result to the stored one. They differ only for DCP's flat names.
     stored_as = (
         {at: at for at, stored in state.pieces.items() if portable.is_needed(stored)}
         if tree is None

@@ -34,6 +34,7 @@ _MOMENTS = frozenset(
 """What torch's optimizers keep for each element."""
 
 _OWN_TEXT = frozenset({"params", "param_names"})
+"""The keys of a parameter group that list its members, and so are no options."""
 
 
 class Unfit(Exception):
@@ -68,9 +69,9 @@ def fitted(
     if not isinstance(state, Mapping):
         raise Unfit(["its state is not a dict"])
     sizes = [len(group["params"]) for group in groups]
-    here = [len(group["params"]) for group in live]
-    if sizes != here:
-        raise Unfit([f"groups of {sizes} parameters in the source, of {here} live"])
+    live_sizes = [len(group["params"]) for group in live]
+    if sizes != live_sizes:
+        raise Unfit([f"groups of {sizes} parameters in the source, of {live_sizes} live"])
     wrong: list[str] = []
     order = _order(optimizer, names, groups, listed, wrong)
     numbers = {id(p): i for i, p in enumerate(p for group in live for p in group["params"])}
@@ -115,20 +116,25 @@ def _order(
         ):
             wrong.append(f"group {number} has parameters without a number or name, or one twice")
             continue
-        told = _parameter_names(labels, saved, listed)
-        if told is None:
+        saved_names = _parameter_names(labels, saved, listed)
+        if saved_names is None:
             found |= dict(zip(labels, group["params"], strict=True))
             continue
         live = {names[id(p)]: p for p in group["params"]}
-        matched = _same_names(list(live), told)
+        matched = _same_names(list(live), saved_names)
         if matched is None:
-            gone, new = sorted(set(told) - set(live))[:20], sorted(set(live) - set(told))[:20]
+            gone, new = (
+                sorted(set(saved_names) - set(live))[:20],
+                sorted(set(live) - set(saved_names))[:20],
+            )
             wrong.append(
                 f"group {number} has {gone or 'no parameters'} in the source where the live one "
                 f"has {new}"
             )
             continue
-        found |= {label: live[matched[name]] for label, name in zip(labels, told, strict=True)}
+        found |= {
+            label: live[matched[name]] for label, name in zip(labels, saved_names, strict=True)
+        }
     return found
 
 
@@ -211,9 +217,10 @@ def _options(
     *,
     is_builtin: bool,
 ) -> dict[str, Any]:
-    """Return the live group's options with the source's values.
+    """Return the options of the live group `number`, with the source's values.
 
-    Implementation flags such as `fused` stay unchanged.
+    Implementation flags such as `fused` stay unchanged. Mismatches are added to `wrong`.
+    `is_builtin` means that the optimizer is one of torch's.
     """
     out = {key: value for key, value in live.items() if key not in _OWN_TEXT}
     for key, value in saved.items():

@@ -61,6 +61,7 @@ _TOLD = (
     "counters",
     "data",
 )
+"""Keys about the training's progress, which are not reported as left over."""
 _OURS = ("optimizer_parameters", "modes")
 """Keys that our own export adds.
 

@@ -4,6 +4,9 @@
 2. Parse the pickle into a description (`pickles`), and check its calls and storage sizes.
 3. Build tensors and plain data from the description (`values`).
 
+In a description, a `Made` is a call that the pickle would make, and a `Global` the name of a class
+or function. A `Table` is a dict, and an `Elsewhere` refers to a tensor's storage in the zip.
+
 `torch.load(weights_only=True)` still allows huge allocations, checks no checksums and refuses
 configuration objects.
 """
@@ -342,6 +345,8 @@ def _is_plain_dtype(made: Any) -> bool:
         or (state is not None and len(state) < 7)
     ):
         return False
+    # NumPy pickles (version, byte order, subarray, names, fields, item size, alignment, ...). Types
+    # of a fixed size have -1 for the item size and the alignment.
     width = int(match[2] or 0) * {"S": 1, "U": 4}.get(match[1], 0)
     return state is None or (
         state[2:5] == (None, None, None) and state[5] in (-1, width) and state[6] in (-1, 1, 4)

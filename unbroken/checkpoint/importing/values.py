@@ -5,6 +5,9 @@ No name in the file is imported or called.
 Tensors, arrays and built-in containers are built by the functions in this module. An instance of
 any other class is read as data: a `Namespace`, dataclass or OmegaConf node becomes a dict or list,
 a path becomes a string, an enum member its value, a class its name.
+
+In a description (`core/interpreter/pickles.py`), a `Made` is a recorded call and a `Global` a name.
+A `Table` is a dict, and an `Elsewhere` refers to a tensor's storage.
 """
 
 from __future__ import annotations

@@ -75,9 +75,10 @@ class Live:
 
 
 def peeled(given: Mapping[str, str]) -> Iterator[tuple[dict[str, str], str]]:
-    """Strip common prefixes one at a time.
+    """Yield the names as they are, and again after stripping each prefix that all of them have.
 
-    Yields the map from stripped to original names, and what was stripped.
+    For "module.model.w", the names are that, "model.w" and "w". Each result maps the stripped to
+    the original names, and says what was stripped. The last may strip wrappers inside the names.
     """
     current, gone = dict(given), ""
     for _ in range(MAX_DEPTH):
