@@ -111,8 +111,10 @@ def test_tensorboard_two_writers_do_not_mix(tmp_path: Path) -> None:
     first.open(RunInfo("id", "/run", 0))
     with pytest.raises(Refused, match="another process writes event files here"):
         board(tmp_path, 0)
+    copy = os.dup(first._lock)  # as a forked loader worker has
     first.close()
     assert board(tmp_path, 0) == 0
+    os.close(copy)
 
 
 def test_I9_tensorboard_steps_of_another_run_or_branch_are_not_taken_back(tmp_path: Path) -> None:
