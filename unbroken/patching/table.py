@@ -203,7 +203,7 @@ SHELL_FOLDERS = Declaration(
 
 OUTPUT_NAMES = Declaration(
     Feature.RECORD,
-    "time.strftime uuid.uuid4 tempfile.{mkdtemp,_mkstemp_inner}",
+    "time.strftime uuid.{uuid1,uuid4,uuid7} tempfile.{mkdtemp,_mkstemp_inner}",
     "In an attached job, give a restart's set-up the first start's values, because output "
     "folders are named after them.",
     ALWAYS,

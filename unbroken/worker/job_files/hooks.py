@@ -110,7 +110,9 @@ class FileHooks(ExitStack):
     def _hook_output_names(self) -> None:
         strftime = Hook(time.strftime, self._strftime)
         self.enter_context(Patch(declared.OUTPUT_NAMES, time, strftime=strftime))
-        self.enter_context(Patch(declared.OUTPUT_NAMES, uuid, uuid4=Hook(uuid.uuid4, self._uuid4)))
+        names = {"uuid1", "uuid4", "uuid7"} & vars(uuid).keys()  # the last is from Python 3.14
+        uuids = {name: Hook(getattr(uuid, name), self._uuid) for name in names}
+        self.enter_context(Patch(declared.OUTPUT_NAMES, uuid, **uuids))
         temporary = {
             "mkdtemp": Hook(tempfile.mkdtemp, self._mkdtemp),
             "_mkstemp_inner": Hook(vars(tempfile)["_mkstemp_inner"], self._mkstemp),
@@ -333,8 +335,8 @@ class FileHooks(ExitStack):
     # Names of output folders, such as `out/2026-01-04_17-30`. A restart's set-up gets the value
     # of the first start, if that has become part of a name.
 
-    def _uuid4(self, original: Callable[[], uuid.UUID]) -> uuid.UUID:
-        value = original()
+    def _uuid(self, original: Callable[..., uuid.UUID], *args: Any, **kwargs: Any) -> uuid.UUID:
+        value = original(*args, **kwargs)
         first = self._record.first_name_part("uuid", value.hex)
         return uuid.UUID(first) if first else value
 

@@ -23,7 +23,7 @@ UUID_CHARACTERS = 6
 
 
 class Timestamps:
-    """The results of `time.strftime` and `uuid.uuid4` in one process's set-up."""
+    """The results of `time.strftime` and of `uuid`'s functions in one process's set-up."""
 
     def __init__(self, storage: Storage, history: History) -> None:
         self._storage = storage

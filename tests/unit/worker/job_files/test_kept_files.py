@@ -357,14 +357,17 @@ def test_a_repeated_step_succeeds_at_what_its_first_attempt_did(job, act, monkey
     assert files() == expected
 
 
-def test_only_a_uuid_that_names_an_output_is_drawn_again(job):
+@pytest.mark.parametrize(
+    "name", [name for name in ("uuid1", "uuid4", "uuid7") if name in dir(uuid)]
+)
+def test_only_a_uuid_that_names_an_output_is_drawn_again(job, name):
     draws = []
     for _ in range(2):
         with job.start():
-            draws.append((uuid.uuid4().hex[:8], uuid.uuid4()))
+            draws.append((getattr(uuid, name)().hex[: 8 if name == "uuid4" else 32], uuid.uuid4()))
             job.train()
             Path(f"{draws[-1][0]}.pt").touch()
-    assert len(files()) == 1 and draws[0][1] != draws[1][1]
+    assert draws[0][0] == draws[1][0] and draws[0][1] != draws[1][1]
 
 
 def test_older_results_that_the_first_set_up_has_moved_away_are_kept(job):
