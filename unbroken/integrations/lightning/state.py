@@ -349,6 +349,10 @@ class RankPart:
                 has_no_folder = any(one is callback for one in without_dirpath)
                 if has_no_folder or _has_renamed_folder(callback, state):
                     callback.dirpath = state["dirpath"]
+                elif "dirpath" in state and os.path.exists(state.get("best_model_path") or ""):
+                    # In another folder, Lightning would forget the best score, and take the next
+                    # checkpoint for the best. It removes no file outside its present folder.
+                    state = state | {"dirpath": callback.dirpath}
                 builtin.load_state(callback, state)
 
         for label, callback in callbacks.items():
@@ -704,7 +708,7 @@ def _detached(value: Any) -> Any:
 
 
 def _has_other_folder(callback: Any, states: Mapping[str, Any]) -> bool:
-    """Return True if a ModelCheckpoint has another folder than before, so it forgets its saves."""
+    """Return True if a ModelCheckpoint has another folder than before, without its saves."""
     state = states.get(callback.state_key, {})
     return "dirpath" in state and state["dirpath"] != getattr(callback, "dirpath", state["dirpath"])
 
