@@ -116,6 +116,7 @@ def test_I29_nor_does_one_whose_program_spawns_its_trainings(runner):
         "nproc_1,standby_and_kill,label_cache",
         "yields_steps,torchrun_3,kill_twice,appends_jsonl",
         "engine,torchrun_3,kill_twice,saves_each_epoch",
+        "engine_in_generator,torchrun_3,kill_twice,appends_jsonl",
         "steps_in_backward,kill_twice,appends_jsonl",
         "numbered_by_accelerate,kill_twice",
         "parallel_by_variable,relaunch,unseeded_draw",

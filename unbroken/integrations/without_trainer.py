@@ -37,8 +37,9 @@ second protects it:
 
 NO_COMMAND = """\
 unbroken cannot protect it, because it needs a `for` or `while` statement \
-that reaches backward() and the step() of a torch optimizer by name. Make the script resume from \
-its own checkpoints, or use unbroken.follow. See docs/attach.md"""
+that reaches backward() and the step() of a torch optimizer by name. If that loop is in a \
+generator, read the generator with a `for` statement. Otherwise make the script resume from its \
+own checkpoints, or use unbroken.follow. See docs/attach.md"""
 
 NO_OPTIMIZER = """\
 unbroken cannot protect it: it has found the loop, which either runs outside the main thread or \

@@ -160,6 +160,36 @@ class Engine:
 )
 habit(
     "loop",
+    "engine_in_generator",
+    2,
+    "Ignite",
+    **OWN_LOOP,
+    excludes="loader",
+    top=UPDATE
+    + """
+class Engine:
+    def __init__(self, process, on_step):
+        self.process, self.on_step, self.iteration = process, on_step, 0
+
+    def events(self, loader):
+        for _ in range(EPOCHS):
+            for batch in loader:
+                self.iteration += 1
+                yield self.on_step(self.iteration, self.process(batch))
+""",
+    loop="""
+    def on_step(step, value):
+        <step>
+        if step % BATCHES == 0:
+            epoch = step // BATCHES - 1
+            <end_epoch>
+
+    engine = Engine(lambda batch: update(net, optimizer, batch), on_step)
+    list(engine.events(torch.utils.data.DataLoader(data[rank::world], 8, shuffle=True)))
+    """,
+)
+habit(
+    "loop",
     "steps_in_backward",
     2,
     "torchtune",

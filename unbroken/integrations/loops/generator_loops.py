@@ -1,4 +1,13 @@
-"""Support training loops that are inside a generator, which a `for` statement reads:
+"""Support training loops that are inside a generator.
+
+Such a loop is judged like any other: by names, or by the callbacks in its variables. But a restart
+does not yield the earlier items again, so it also matters what the *reader* has done with them:
+
+    for loss in train(): ...    the reader's variables are saved with those of the generator
+    list(train())               the reader keeps nothing, so the generator's loop opens the run
+    losses = list(train())      the reader's state cannot be saved, so the loop gets no run
+
+In the first case, the reader's loop opens the run:
 
     def train():
         for batch in loader:
@@ -17,15 +26,22 @@ the outer statement, only the number of items has to be saved, for `enumerate`.
 from __future__ import annotations
 
 import ast
+import functools
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType, GeneratorType
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from unbroken.integrations.loops import frames
-from unbroken.integrations.loops.levels import Level
+from unbroken.integrations.loops.indirect_loops import training_bindings
 from unbroken.integrations.loops.pauses import is_pause
-from unbroken.integrations.loops.sites import SOURCES, last_name
+from unbroken.integrations.loops.sites import SOURCES, last_name, own_nodes
+
+if TYPE_CHECKING:  # it needs private names of torch, which the hooks have not checked yet
+    from unbroken.integrations.loops.levels import Level
+
+_CONTAINERS = ("list", "tuple", "deque")
+"""They take all items of an iterator, and run none of the script's code in between."""
 
 
 class GeneratorItems:
@@ -75,7 +91,9 @@ def follow_generator(
     Other wrappers are not supported, because they have state of their own.
     """
     site = level.site
-    if not isinstance(site.node, ast.For) or not _is_made_in_place(site.node.iter):
+    # If the statement itself calls the generator function, no variable holds the generator, so it
+    # may be closed when the statement ends.
+    if site.iterable_call is None:
         return None
     start = None
     if type(iterable) is enumerate:
@@ -90,35 +108,41 @@ def follow_generator(
     return GeneratorItems(level, iter(iterable), start, is_resuming)
 
 
-def runs_in(generator: Any, frame: FrameType) -> bool:
-    """Return True if `frame` is the generator's own, or one it has entered with `yield from`."""
-    while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
-        if frame is generator.gi_frame:
-            return True
+def runs_in(levels: Iterable[Level], frame: FrameType) -> bool:
+    """Return True if a generator's frame belongs to a level, directly or through `yield from`."""
+    own = [one.frame for one in levels if one.site.is_in_generator]
+    own += [one.generator.gi_frame for one in levels if one.generator is not None]
+    while own and frame not in own:
         caller = frame.f_back
-        if not _is_at_yield_from(caller):
+        if caller is None or not any(isinstance(one, ast.YieldFrom) for one in _at_line(caller)):
             return False
         frame = caller
+    return bool(own)
+
+
+def is_only_run(frame: FrameType) -> bool:
+    """Return True if the reader of a generator's frame runs it to its end, and drops its items."""
+    if (reader := frame.f_back) is None:
+        return False
+    statements = [one for one in _at_line(reader) if isinstance(one, ast.stmt)]
+    match [one for one in statements if not hasattr(one, "body")]:
+        case [ast.Expr(ast.YieldFrom(ast.Call() as made))]:
+            return last_name(made) == frame.f_code.co_name and is_only_run(reader)
+        case [ast.Expr(ast.Call(function, [ast.Call() as made, *_]))]:
+            return last_name(made) == frame.f_code.co_name and last_name(function) in _CONTAINERS
     return False
 
 
-def _is_at_yield_from(frame: FrameType) -> bool:
-    """Return True if the frame's current line is part of a `yield from`."""
+def _at_line(frame: FrameType) -> list[ast.AST]:
+    """Return the statements and expressions that span the current line of a project's frame."""
     scope = frames.scope_of(frame)
-    return scope is not None and any(
-        isinstance(node, ast.YieldFrom) and node.lineno <= frame.f_lineno <= (node.end_lineno or 0)
-        for node in ast.walk(scope)
-    )
+    return [] if scope is None else _spanning(scope, frame.f_lineno)
 
 
-def _is_made_in_place(node: ast.expr) -> bool:
-    """Return True if the `for` statement itself calls the generator function.
-
-    No variable then holds the generator, so it may be closed when the statement ends.
-    """
-    while isinstance(node, ast.Call) and last_name(node) in ("enumerate", "tqdm") and node.args:
-        node = node.args[0]
-    return isinstance(node, ast.Call)
+@functools.lru_cache(maxsize=64)
+def _spanning(scope: ast.AST, line: int) -> list[ast.AST]:
+    nodes = (one for one in own_nodes(scope) if isinstance(one, ast.stmt | ast.expr))
+    return [one for one in nodes if one.lineno <= line <= (one.end_lineno or 0)]
 
 
 def _inside_progress_bar(value: Any) -> Any:
@@ -135,5 +159,6 @@ def _is_unstarted_training_generator(value: Any) -> bool:
     source = SOURCES.get(value.gi_code.co_filename)
     scope = None if source is None else source.scope_of(value.gi_code)
     return source is not None and any(
-        site.scope is scope and site.is_training for site in source.sites.values()
+        site.scope is scope and (site.is_training or training_bindings(site, value.gi_frame))
+        for site in source.sites.values()
     )

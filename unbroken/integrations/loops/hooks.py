@@ -68,8 +68,8 @@ def loop(path: str, line: int) -> AbstractContextManager[None]:
         may_train = site.is_in_generator or site in _run.indirect_sites
         if may_train and _run.follows(site, sys._getframe(1)):
             return _LoopContext(site, sys._getframe(1))
-    elif site.num_misses < MAX_MISSES and (site.source.is_engine or not site.is_in_generator):
-        # Outside a run, the loop may train through a callback, which only its variables show.
+    elif site.num_misses < MAX_MISSES:
+        # Outside a run, only the loop's variables and its callers can tell.
         if (bindings := _find_bindings(site, sys._getframe(1))) is not None:
             return _LoopContext(site, sys._getframe(1), bindings)
         site.num_misses += 1
@@ -77,10 +77,19 @@ def loop(path: str, line: int) -> AbstractContextManager[None]:
 
 
 def _find_bindings(site: Site, frame: FrameType) -> Bindings | None:
-    """Return the callbacks through which a loop trains, or None. An error only causes a warning."""
+    """Return the callbacks through which a loop trains, or None if it must not open a run.
+
+    An error only causes a warning.
+    """
+    from unbroken.integrations.loops.generator_loops import is_only_run
     from unbroken.integrations.loops.indirect_loops import training_bindings
 
-    return _searching.call(lambda: training_bindings(site, frame))
+    def find() -> Bindings | None:
+        if site.is_in_generator and not site.source.is_engine and not is_only_run(frame):
+            return None
+        return {} if site.is_training else training_bindings(site, frame)
+
+    return _searching.call(find)
 
 
 def over(line: int, iterable: Any) -> Any:
@@ -143,6 +152,17 @@ def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
 def iterator_in_loop(function: Callable[[Any], Any], iterable: Any) -> Any:
     """Like `iterator`, for a call that is only a part of the value, as in `it = it or iter(x)`."""
     return (iterator_in_setup if _run is None else iterator)(function, iterable)
+
+
+def iterator_in_generator(function: Callable[[Any], Any], iterable: Any) -> Any:
+    """Like `iterator`, in a generator with a callback. One that only yields data gets no cursor."""
+    if not _hooks_are_active():
+        return function(iterable)
+    from unbroken.integrations.loops.generator_loops import is_only_run
+
+    frame = sys._getframe(1)
+    may_train = is_only_run(frame) if _run is None else _run.has_generator(frame)
+    return iterator(function, iterable) if may_train else function(iterable)
 
 
 def iterator_in_setup(function: Callable[[Any], Any], iterable: Any) -> Any:

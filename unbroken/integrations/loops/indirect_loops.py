@@ -12,6 +12,7 @@ restart.
 
 from __future__ import annotations
 
+import ast
 import functools
 import gc
 from collections.abc import Iterable
@@ -23,7 +24,14 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from unbroken.integrations.loops import frames
-from unbroken.integrations.loops.sites import SOURCES, Bindings, CodeSummary, Site, reached_by
+from unbroken.integrations.loops.sites import (
+    SOURCES,
+    Bindings,
+    CodeSummary,
+    Site,
+    last_name,
+    reached_by,
+)
 
 MAX_WRAPPERS = 8
 """How many layers of `partial`, bound methods and decorators are removed from a function."""
@@ -33,9 +41,12 @@ def training_bindings(site: Site, frame: FrameType) -> Bindings | None:
     """Return the loop's bindings in this frame if they make it a training loop, or else None.
 
     The loop's own variables and the attributes of `self` are searched for the project's functions.
+    In `for item in engine.events()`, so are the attributes of `engine`, if that is a generator.
     """
     variables = frames.read(frame, frozenset({"self", *site.summary.names}))
-    attributes = getattr(variables.get("self"), "__dict__", {})
+    attributes = _attributes(variables.get("self"))
+    if isinstance(call := generator_call(site), ast.Attribute):
+        attributes = _attributes(_value_of(call.value, frame)) | attributes
     values = variables | {f".{name}": value for name, value in attributes.items()}
     bindings = {
         name: [summary]
@@ -49,6 +60,23 @@ def training_bindings(site: Site, frame: FrameType) -> Bindings | None:
     # If a callback has a training loop of its own, that loop gets a run at each call, and this loop
     # gets none.
     return None if any(one.is_training for one in inner_sites(site, bindings)) else bindings
+
+
+def generator_call(site: Site) -> ast.expr | None:
+    """Return the function that a `for` statement calls for its items, if that may be a generator
+    with a training loop.
+    """
+    if (call := site.iterable_call) is None:
+        return None
+    name = last_name(call)
+    summaries = (
+        summary
+        for source in SOURCES.values()
+        for key in (name, f".{name}")
+        for summary in source.functions.get(key, ())
+    )
+    has_loop = any(one.is_in_generator for summary in summaries for one in summary.sites)
+    return call.func if has_loop else None
 
 
 def inner_sites(site: Site, bindings: Bindings) -> list[Site]:
@@ -93,6 +121,18 @@ def optimizers_in_hooks(modules: Iterable[tuple[str, nn.Module]]) -> dict[str, A
             if path := next(filter(None, parameter_paths), ""):
                 found[f"{path}.{type(value).__name__}"] = value
     return dict(sorted(found.items()))
+
+
+def _value_of(node: ast.expr, frame: FrameType) -> Any:
+    """Return the value of a name such as `self.engine`, or None. It runs no property."""
+    if isinstance(node, ast.Attribute):
+        return _attributes(_value_of(node.value, frame)).get(node.attr)
+    name = getattr(node, "id", "")
+    return frames.read(frame, frozenset({name})).get(name, frame.f_globals.get(name))
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    return dict(getattr(value, "__dict__", {}))
 
 
 def _summary_of(value: Any) -> CodeSummary | None:

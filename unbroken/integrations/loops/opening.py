@@ -23,6 +23,7 @@ from unbroken.integrations.library_changes import (
 from unbroken.integrations.loops import frames, megatron_core, project
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.indirect_loops import (
+    generator_call,
     has_optimizer_hooks,
     optimizers_in_hooks,
 )
@@ -34,7 +35,7 @@ from unbroken.integrations.loops.setup_iterators import keep_tracking
 from unbroken.integrations.loops.side_loops import SIDE_LOOPS
 from unbroken.integrations.loops.sites import Bindings, Site, steps_in_backward
 from unbroken.integrations.loops.trained_objects import TrainedObjects
-from unbroken.integrations.loops.upgrade import has_run_of_one_epoch, megatron_classes_for
+from unbroken.integrations.loops.upgrade import has_run_without, megatron_classes_for
 from unbroken.state.discovery.selected import Variables
 from unbroken.training.config import Options, configure
 from unbroken.training.own_loops.joins import Block, open_blocks
@@ -69,7 +70,11 @@ def open_run(
     coming = nearest_training()
     assert coming is not None, "the hooks check the attachment"
     directory = coming.directory
-    if is_late and has_run_of_one_epoch(directory):
+    # Release 0.6.0 did not open these loops, and has given the folder to an inner or a later one.
+    if is_late and has_run_without(directory, "opened"):
+        return None
+    has_generator = site.is_in_generator or (bindings is not None and generator_call(site))
+    if has_generator and has_run_without(directory, "found"):
         return None
     # After repeated errors of unbroken, the launcher may have turned this training's snapshots off.
     if is_plain(directory) and not fits_libraries(directory):
@@ -145,7 +150,7 @@ def _find_objects(
     )
     # An optimizer that steps in a hook of the backward pass may be in no variable.
     modules = dict(graph.of_type(torch.nn.Module))
-    if steps_in_backward() and (bindings is not None or has_optimizer_hooks(modules.values())):
+    if steps_in_backward() and (bindings or has_optimizer_hooks(modules.values())):
         found = optimizers_in_hooks(modules.items())
         if unknown := {path: one for path, one in found.items() if graph.path_of(one) is None}:
             graph.add_enclosed(unknown)

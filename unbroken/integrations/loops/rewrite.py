@@ -25,7 +25,8 @@ debuggers show the original source. These are all the changes:
 `loss` is hooked only in a loop that assigns it in several places, and `backward` only in a loop
 that never assigns it. A call of `iter` that is only a part of the assigned expression gets
 `hooks.iterator_in_loop` instead. In a `return` or an annotated assignment, it gets
-`hooks.iterator_in_setup`.
+`hooks.iterator_in_setup`, and in a generator that can train only through a callback,
+`hooks.iterator_in_generator`.
 
 Before Python 3.13, `locals()` returns the very dict through which the hooks read and write a
 function's variables. A function with a hooked loop therefore gets a copy, as it does from 3.13 on.

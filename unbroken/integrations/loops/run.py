@@ -92,7 +92,7 @@ class LoopRun(Adapter):
 
     Attributes:
         optimizers: Those of `trained`.
-        indirect_sites: The inner loops that train only through `bindings`.
+        indirect_sites: The inner loops that train through callbacks.
         is_reading_generator: Whether any level so far has read a generator that trains.
         exits: The clean-up that runs when the training ends.
     """
@@ -110,12 +110,10 @@ class LoopRun(Adapter):
         super().__init__(None, directory)
         self._is_late = is_late
         self.optimizers = list(trained.optimizers.values())
-        self._bindings = bindings
-        self.indirect_sites = {
-            site
-            for site in (inner_sites(root.site, bindings) if bindings else ())
-            if site.trains_with(SOURCES.values(), bindings or {})
-        }
+        self._is_found_indirectly = bindings is not None
+        self._bindings: Bindings = {}
+        self.indirect_sites: set[Site] = set()
+        self._add_bindings(root.site, bindings or {})
         self.is_reading_generator = False
         self.exits = contextlib.ExitStack()
         self._graph = graph
@@ -157,7 +155,7 @@ class LoopRun(Adapter):
             settings["held_engines"] = "in modules"
         if self._graph.has_endless_loader:
             settings["endless_loaders"] = "replayed"
-        if self._bindings:
+        if self._is_found_indirectly:
             settings["found"] = "indirectly"
         if self._is_late:
             settings["opened"] = "late"
@@ -334,11 +332,26 @@ class LoopRun(Adapter):
 
     def follows(self, site: Site, frame: FrameType) -> bool:
         """Return True if a generator's loop, or one of `indirect_sites`, belongs to this run."""
+        is_of_engine = site.source.is_engine and site in self.indirect_sites
+        if site.is_in_generator and not is_of_engine and not self.has_generator(frame):
+            return False
+        if site.is_training and not is_of_engine:
+            return True
         # An engine's evaluator runs the same loop as its trainer, with another step function.
-        if site in self.indirect_sites:
-            return bool(self.own_loop.safeguard.call(lambda: training_bindings(site, frame)))
-        generators = (level.generator for level in self._levels if level.generator is not None)
-        return site.is_training and any(runs_in(one, frame) for one in generators)
+        bindings = self.own_loop.safeguard.call(lambda: training_bindings(site, frame))
+        if bindings and site not in self.indirect_sites:
+            self._add_bindings(site, bindings)
+        return bool(bindings)
+
+    def has_generator(self, frame: FrameType) -> bool:
+        """Return True if a restart can get back into this frame of a generator."""
+        return runs_in(self._levels, frame)
+
+    def _add_bindings(self, site: Site, bindings: Bindings) -> None:
+        """Note the callbacks of a loop, and the loops inside it that train through them."""
+        self._bindings = {**bindings, **self._bindings}
+        inner = inner_sites(site, bindings) if bindings else ()
+        self.indirect_sites |= {one for one in inner if one.trains_with(SOURCES.values(), bindings)}
 
     def close_generator(self, frame: FrameType, site: Site) -> None:
         """Close the training generator that this `for` statement reads, if it reads one.
@@ -577,7 +590,7 @@ class LoopRun(Adapter):
     def _prepare_level(self, level: Level) -> None:
         """Set up a level that has just been entered, before its iterable is evaluated."""
         level.has_inner = level.site.has_inner
-        if self._bindings is not None:
+        if self._bindings:
             inner = inner_sites(level.site, self._bindings)
             level.has_inner |= not self.indirect_sites.isdisjoint(inner)
         if isinstance(level.site.node, ast.For):

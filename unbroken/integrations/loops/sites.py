@@ -39,7 +39,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import CodeType, MappingProxyType
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from unbroken.integrations.loops.liveness import Function, Liveness, Loop, Scope, assigned_names
 
@@ -76,6 +76,7 @@ class CodeSummary:
         actions: Which of "backward" and "step" it does itself.
         names: The names that it reads, any of which may be a function. A method's name begins with
             a dot, as in ".train_step".
+        callees: Those of `names` that it calls as `name(...)` or `self.name(...)`.
         sites: The sites that are nested in it.
         calls_train: Whether it calls a method `train` with arguments that `nn.Module.train` would
             not accept, as in `executor.train(model, loader)`.
@@ -83,6 +84,7 @@ class CodeSummary:
 
     actions: set[str] = field(default_factory=set)
     names: set[str] = field(default_factory=set)
+    callees: set[str] = field(default_factory=set)
     sites: list[Site] = field(default_factory=list)
     calls_train: bool = False
 
@@ -296,6 +298,14 @@ class Site:
         ]
 
     @property
+    def iterable_call(self) -> ast.Call | None:
+        """The call that makes a `for` statement's items, inside any `enumerate` and `tqdm`."""
+        node = getattr(self.node, "iter", None)
+        while isinstance(node, ast.Call) and last_name(node) in ("enumerate", "tqdm") and node.args:
+            node = node.args[0]
+        return node if isinstance(node, ast.Call) else None
+
+    @property
     def place(self) -> str:
         """The file and line for messages, such as "train.py:42"."""
         return f"{os.path.basename(self.source.path)}:{self.node.lineno}"
@@ -334,9 +344,9 @@ class Source:
             if isinstance(statement, ast.Import | ast.ImportFrom)
             for name in statement.names
         }
-        self._find_sites()
+        undecided = self._find_sites()
         self.iterators = {
-            (call.lineno, call.col_offset): hook
+            (call.lineno, call.col_offset): "iterator_in_generator" if scope in undecided else hook
             for scope in (self.interpreted_scopes if _MAY_CALL_ITER.search(text) else ())
             for call, hook in _kept_iterators(scope)
         }
@@ -413,8 +423,8 @@ class Source:
         """Return the summary of the function that a code object was compiled from, or None."""
         return None if code.co_name == "<module>" else self._by_line.get(code.co_firstlineno)
 
-    def _find_sites(self) -> None:
-        """Fill `functions` and `sites`."""
+    def _find_sites(self) -> set[Scope]:
+        """Fill `functions` and `sites`. Return the generators that may just as well yield data."""
         for scope, owner in self._scopes:
             if isinstance(scope, Function):
                 summary = self._by_line[_first_line(scope)] = self._summarise(scope)
@@ -433,6 +443,11 @@ class Source:
         for scope, _, is_generator in with_loops:
             if is_generator or self.backward_hooks:
                 self._add_indirect_sites(scope, keys, is_generator=is_generator)
+        decided = {site.scope for site in self.sites.values()}
+        for scope, owner, is_generator in with_loops:
+            if is_generator and not _is_model(owner):
+                self._add_sites_with_callbacks(cast(Function, scope), keys)
+        return {site.scope for site in self.sites.values()} - decided
 
     def _is_generator(self, scope: Scope) -> bool:
         nodes = own_nodes(scope) if b"yield" in self.text else ()
@@ -444,11 +459,6 @@ class Source:
         `owner` is the class of a method. `keys` counts the sites that each key prefix has so far.
         """
         name = getattr(scope, "name", "")
-        # A hook would break the graph of torch.compile, so loops that may be part of a model stay
-        # as they are unless they surely train.
-        is_in_model = owner is not None and any(
-            getattr(member, "name", "") == "forward" for member in owner.body
-        )
         # The module itself, or a function such as `main` or `fit`, but not one such as
         # `train_step`.
         is_driver = not name or (bool(_DRIVER_NAME.search(name)) and "step" not in name)
@@ -458,7 +468,7 @@ class Source:
             may_train = is_driver or any(
                 _TRAINING_FUNCTION_NAME.search(called) for one in reached for called in one.names
             )
-            if _trains(reached) or (may_train and not is_in_model):
+            if _trains(reached) or (may_train and not _is_model(owner)):
                 self._add_site(scope, node, keys)
 
     def _add_indirect_sites(self, scope: Scope, keys: Counter[str], *, is_generator: bool) -> None:
@@ -470,6 +480,20 @@ class Source:
             summary = self._summarise(node)
             if self.is_engine or _trains(reached_by(summary, [self], hooks)):
                 self._add_site(scope, node, keys).is_in_generator = is_generator
+
+    def _add_sites_with_callbacks(self, generator: Function, keys: Counter[str]) -> None:
+        """Add a generator's loops that call an argument, or an attribute that is no method.
+
+        Whether such a function trains shows only when the loop is entered. The method `__iter__`
+        is left out, because it yields data.
+        """
+        arguments = {one.arg for one in ast.walk(generator.args) if isinstance(one, ast.arg)}
+        for node in _loops(generator) if generator.name != "__iter__" else ():
+            reached = reached_by(self._summaries[node], [self])
+            unknown = {name for one in reached for name in one.callees} - self.functions.keys()
+            has_callback = any(name in arguments or name.startswith(".") for name in unknown)
+            if has_callback and node.lineno not in self.sites:
+                self._add_site(generator, node, keys).is_in_generator = True
 
     def _add_site(self, scope: Scope, node: Loop, keys: Counter[str]) -> Site:
         """Create a site, and list it in the summaries of the functions and loops around it."""
@@ -492,6 +516,11 @@ class Source:
                 summary.actions |= _actions_of(inner)
                 summary.names |= self._called_methods(inner)
                 summary.calls_train |= _is_own_train(inner)
+                match inner.func:
+                    case ast.Name(name):
+                        summary.callees.add(name)
+                    case ast.Attribute(ast.Name("self"), name):
+                        summary.callees.add(f".{name}")
         return summary
 
     def _called_methods(self, call: ast.Call) -> set[str]:
@@ -748,6 +777,15 @@ def _scopes(
     for child in _statements(node):
         if isinstance(child, ast.FunctionDef | ast.ClassDef):
             yield from _scopes(child, node if isinstance(node, ast.ClassDef) else None)
+
+
+def _is_model(owner: ast.ClassDef | None) -> bool:
+    """Return True for a class with a method `forward`.
+
+    A hook would break the graph of torch.compile, so its loops get none unless they surely train.
+    """
+    members = () if owner is None else owner.body
+    return any(getattr(member, "name", "") == "forward" for member in members)
 
 
 def _is_compiled(scope: Scope) -> bool:

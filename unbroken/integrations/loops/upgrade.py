@@ -54,11 +54,11 @@ def megatron_classes_for(directory: str) -> tuple[type, ...]:
     return ()
 
 
-def has_run_of_one_epoch(directory: str) -> bool:
-    """Return True for the folder of a late opening, if 0.6.0 has put a batch loop's run there."""
+def has_run_without(directory: str, setting: str) -> bool:
+    """Return True if the folder has a run that lacks this setting of `LoopRun.describe`."""
     if not has_run(directory):
         return False
-    return "opened" not in Repository.open(tier_at(directory)).facts.options["data"]
+    return setting not in Repository.open(tier_at(directory)).facts.options["data"]
 
 
 def require_loader_positions(

@@ -5,6 +5,7 @@ import textwrap
 import pytest
 
 from tests.rigs.scripts_in_process import Script
+from unbroken.integrations.loops import generator_loops
 
 LOADER = "loader, result = DataLoader(Noisy(10), 2, shuffle=True), []\n"
 
@@ -68,7 +69,60 @@ def steps(epochs):
             yield total
 """
 
+EVENTS = """
+class Engine:
+    def __init__(self, process):
+        self.process, self.total = process, 0.0
+    def events(self, data, epochs):
+        for _ in range(epochs):
+            yield "epoch"
+            yield from self.one_pass(data)
+    def one_pass(self, data):
+        for batch in data:
+            self.total += self.process(batch).item()
+            yield self.total
+engine = Engine(update)
+"""
+
+RENEWS_ITS_ITERATOR = """
+def events(process, data):
+    batches = iter(data)
+    for _ in range(15):
+        try:
+            batch = next(batches)
+        except StopIteration:
+            batches = iter(data)
+            batch = next(batches)
+        yield process(batch)
+"""
+
 PROGRAMS = {
+    "a generator is run to its end": EACH_STEP + "list(steps(3))",
+    "an engine's generator is run to its end": EVENTS
+    + "collections.deque(engine.events(loader, 3), maxlen=0)\nresult = engine.total",
+    "an engine's generator is handed on": EVENTS
+    + "def all_events():\n    yield from engine.events(loader, 3)\nlist(all_events())",
+    "an engine's generator is read by a loop": EVENTS
+    + "for number, total in enumerate(engine.events(loader, 3)):\n"
+    + "    result.append([number, total])",
+    "an engine is built where its generator is read": EVENTS
+    + "for total in Engine(update).events(loader, 3):\n    result.append(total)",
+    "an engine's generator evaluates": EVENTS
+    + textwrap.dedent("""
+        evaluator = Engine(lambda batch: model(batch).sum())
+        def step(batch):
+            list(evaluator.events(torch.ones(2, 4, 8), 1))
+            return update(batch)
+        list(evaluator.events(torch.ones(2, 4, 8), 1))
+        list(Engine(step).events(loader, 3))
+        result = evaluator.total
+    """),
+    "a generator that is run renews its iterator": RENEWS_ITS_ITERATOR
+    + "list(events(update, loader))",
+    "a generator that is read renews its iterator": RENEWS_ITS_ITERATOR
+    + "for loss in events(update, loader):\n    result.append(loss.item())",
+    "a generator only prepares the data": RENEWS_ITS_ITERATOR
+    + "for batch in events(lambda batch: batch * 2, loader):\n    update(batch)",
     "optimizers in closures of hooks": IN_BACKWARD.format(prepare=CLOSURE),
     "torch's optimizers in backward": IN_BACKWARD.format(prepare=OF_TORCH),
     "an engine with a function": ENGINE.format(step="update"),
@@ -115,3 +169,38 @@ def test_I13_a_restart_continues_at_its_step_to_the_plain_bits(tmp_path, capfd, 
     assert not script.findings()
     assert "WARNING" not in capfd.readouterr().err
     assert script.attached() == expected and script.num_updates == 0
+
+
+READERS_WITH_STATE = {
+    "keeps the items": "result = list(engine.events(loader, 3))",
+    "adds them up": "result.append(sum(engine.one_pass([*loader, *loader])))",
+    "passes them on": "result.extend(list(engine.events(loader, 3)))",
+    "calls a function": "list(map(result.append, engine.events(loader, 3)))",
+    "stops early": "list(itertools.islice(engine.events(loader, 3), 12))",
+    "is a comprehension": "[result.append(one) for one in engine.events(loader, 3)]",
+    "shares its line": "list(engine.events([], 1)); result = list(engine.events(loader, 3))",
+    "hands them to a list": "def all_events():\n    yield from engine.events(loader, 3)\n"
+    "result = list(all_events())",
+    "asks for each": "events = engine.events(loader, 3)\n"
+    "while (total := next(events, None)) is not None:\n    result.append(total)",
+}
+
+
+@pytest.mark.parametrize("name", READERS_WITH_STATE)
+def test_a_generator_whose_reader_has_unsaved_state_runs_as_it_does_plainly(tmp_path, name):
+    script = Script(tmp_path, LOADER + EVENTS + READERS_WITH_STATE[name])
+    expected = script.plain()
+    assert script.attached(fail_after=8, every=1) is None
+    assert script.attached(every=1) == expected
+    assert not script.run.exists()
+
+
+def test_a_generator_leaves_the_run_folder_to_the_loop_that_has_it(tmp_path, monkeypatch):
+    """Release 0.6.0 has given the first folder to the second loop."""
+    second = "list(engine.events(loader, 1))\nfor batch in loader:\n    update(batch)"
+    script = Script(tmp_path, LOADER + EVENTS + second)
+    expected = script.plain()
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(generator_loops, "is_only_run", lambda _: False)
+        assert script.attached(fail_after=9, every=1) is None
+    assert script.attached(every=1) == expected and script.num_updates == 5 + 2
