@@ -189,7 +189,8 @@ class Cursor:
             item = unmetered_next(self._iterator)
         else:
             # The same as `with self.consuming()`, but cheaper. This runs for every batch.
-            LOADERS.active_cursors.append(self)
+            active_cursors = LOADERS.active_cursors  # the run may end inside an engine's generator
+            active_cursors.append(self)
             self.is_abandoned = False
             try:
                 item = (
@@ -198,7 +199,7 @@ class Cursor:
                     else self._next_recorded()
                 )
             finally:
-                LOADERS.active_cursors.pop()
+                active_cursors.pop()
         self.count += 1
         # The rest is only for items that go to the script itself, and not to an outer cursor.
         if LOADERS.active_cursors or LOADERS.is_replaying:

@@ -75,6 +75,11 @@ from unbroken.worker.attach.repeated_code import REPEATING
 _EPOCHS_UNTIL_TRUSTED = 2
 """A restore is suspected of causing errors until the resumed epoch and one more have ended."""
 
+_INTERRUPTED = (
+    "Training continues without snapshots. To protect it, move the code between the calls of run() "
+    "into a handler"
+)
+
 
 class LoopRun(Adapter):
     """The adapter for one training: an outermost training loop, and the training loops inside it.
@@ -121,6 +126,8 @@ class LoopRun(Adapter):
         self._trained = trained
         self._levels = [root]
         """The training loops that are running, from the outermost."""
+        self._reader = root.frame.f_back if root.site.is_in_generator else None
+        """If the outermost loop is in a generator, the frame that has started that generator."""
         self._num_untracked_loops = 0
         """How many training loops are running inside the last level without being levels."""
         self._pending_resume: LoopResumer | None = None
@@ -425,6 +432,8 @@ class LoopRun(Adapter):
         level = self._levels[-1]
         if self._is_finished:
             return False
+        if self._reader is not None:
+            self._require_same_reader()
         if self._pending_resume is not None:
             self._continue_resume(self._pending_resume, level)
         elif level is self._levels[0] and level.is_about_to_end:
@@ -648,6 +657,18 @@ class LoopRun(Adapter):
             self.log({"learning_rate": self._updates.learning_rate})
 
     @guarded
+    def _require_same_reader(self) -> None:
+        """Take no further snapshot once the generator has returned to the script and is continued.
+
+        Ignite's `interrupt()` does that. A restart from a later step would run the code between the
+        two calls of `run()` only after the training.
+        """
+        root = self._levels[0]
+        if self._reader is not None and root.frame.f_back is not self._reader:
+            reason = f"the loop at {root.site.place} has been interrupted"
+            self.own_loop.safeguard.turn_off_on_all_ranks(reason, _INTERRUPTED)
+
+    @guarded
     def _compare_ranks(self, level: Level, *, is_leaving: bool) -> None:
         self._lockstep.compare(self.own_loop, level.site, is_leaving=is_leaving)
 
@@ -674,6 +695,7 @@ class LoopRun(Adapter):
             Refused: A restart has left the loop without ever reaching the saved position.
         """
         self._skipper.allow_updates()
+        self._require_same_reader()
         # After a pause the run is unfinished, and the next launch continues at the last step's end.
         # `abandon` saves the state of that moment if it has not changed since.
         if self._updates.is_paused:

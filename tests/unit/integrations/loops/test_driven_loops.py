@@ -5,7 +5,7 @@ import textwrap
 import pytest
 
 from tests.rigs.scripts_in_process import Script
-from unbroken.integrations.loops import generator_loops
+from unbroken.integrations.loops import generator_loops, sites
 
 LOADER = "loader, result = DataLoader(Noisy(10), 2, shuffle=True), []\n"
 
@@ -204,3 +204,37 @@ def test_a_generator_leaves_the_run_folder_to_the_loop_that_has_it(tmp_path, mon
         earlier_release.setattr(generator_loops, "is_only_run", lambda _: False)
         assert script.attached(fail_after=9, every=1) is None
     assert script.attached(every=1) == expected and script.num_updates == 5 + 2
+
+
+INTERRUPTED = """
+class Engine:
+    def __init__(self, process):
+        self.process, self.events, self.step = process, None, 0
+    def run(self):
+        self.events = self.events or self.steps()
+        return next(self.events, None)
+    def steps(self):
+        while self.step < 15:
+            self.process(torch.randn(4, 8))
+            self.step += 1
+            if self.step == {step}:
+                yield "interrupted"
+engine = Engine(update)
+engine.run()
+model.apply(lambda layer: [one.data.mul_(0.5) for one in layer.parameters()])
+engine.run()
+"""
+
+
+@pytest.mark.parametrize(("step", "fail_after"), [(5, 8), (15, None)])
+def test_no_snapshot_follows_an_engines_interruption(
+    tmp_path, monkeypatch, capfd, step, fail_after
+):
+    """Ignite's `interrupt()` returns to the script, whose position no snapshot holds."""
+    monkeypatch.setattr(sites, "_ENGINE_FOLDERS", (tmp_path.name,))
+    script = Script(tmp_path, INTERRUPTED.format(step=step))
+    expected = script.plain()
+    script.attached(fail_after, every=1)
+    said = capfd.readouterr().err
+    assert script.attached(every=1) == expected
+    assert script.num_updates == 16 - step and "has been interrupted" in said
