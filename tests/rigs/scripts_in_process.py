@@ -24,6 +24,9 @@ from tests.scripts.unmodified.loops.common import Noisy, plain, small_model
 from unbroken.core.launch.attachment import ATTACHMENT, Attachment
 from unbroken.integrations.loops import hooks, sites
 from unbroken.integrations.loops.importer import hooked_code
+from unbroken.reporting.ledger import read_ledger
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
 from unbroken.training.session import session
 from unbroken.worker.attach import trainings
 
@@ -117,6 +120,10 @@ class Script:
     def findings(self):
         """Return all that the certificate holds against a resume, including suspicions."""
         return [reason for resume in self.certificate().resumes for reason in resume.reasons]
+
+    def notes(self):
+        """Return the notes at the end of `unbroken report`."""
+        return "\n".join(read_ledger(Repository.open(tier_at(str(self.run)))).notes)
 
     def _execute(self, code, fail_after, environment):
         def tick():

@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+import unbroken
 from tests.rigs.journals import events
 from tests.stacks import programs
 from tests.stacks.comparison import STEP_S, results, strike
@@ -55,6 +56,6 @@ def test_weights_logs_and_files_equal_the_plain_commands(
     assert results(program, job.folder) == expected
     assert job.errors.count("Resumed") >= 3 and not re.search(
         "unbroken: WARNING|inexact|cannot be saved|not be restored|not be given|has not restored",
-        job.errors,
+        f"{job.errors} {unbroken.open(job.run).certify().resumes}",
     )
     assert_certified(job)

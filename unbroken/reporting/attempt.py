@@ -22,6 +22,8 @@ from unbroken.core.journal.events import (
     RECOVERY,
     REGROUPED,
     SPIKE,
+    UNCHECKED,
+    UNSAVED,
     EventType,
 )
 from unbroken.core.journal.records import (
@@ -46,6 +48,7 @@ class Attempt:
         events: The last event of each name, but the first `recovery`.
         corruption_events: All events about silent data corruption.
         spike_events: All events about spikes.
+        doubt_events: All suspicions about its resume, and about state that its snapshots leave out.
         rescue_events: The events of the rescue after this generation's failure.
         links_down: The outages of links that training has outlasted, by the last step before each
             was over.
@@ -68,6 +71,7 @@ class Attempt:
     regroups: dict[int, list[EventRecord]] = field(default_factory=dict)
     corruption_events: list[EventRecord] = field(default_factory=list)
     spike_events: list[EventRecord] = field(default_factory=list)
+    doubt_events: list[EventRecord] = field(default_factory=list)
     rescue_events: list[EventRecord] = field(default_factory=list)
     links_down: dict[int, LinkDown] = field(default_factory=dict)
     skipped: list[int] = field(default_factory=list)
@@ -98,6 +102,8 @@ class Attempt:
                 self.corruption_events.append(record)
             elif record.name == SPIKE.name:
                 self.spike_events.append(record)
+            elif record.name in (UNCHECKED.name, UNSAVED.name):
+                self.doubt_events.append(record)
             elif record.name in rescues.EVENTS:
                 self.rescue_events.append(record)
             elif record.name == CAPTURED.name:

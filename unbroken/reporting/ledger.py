@@ -33,7 +33,9 @@ from unbroken.core.journal.events import (
     START,
     STEERED,
     STOPPED,
+    UNSAVED,
 )
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.journal.records import CondemnEntry
 from unbroken.core.journal.rescues import RescueOutcome, outcome_of
 from unbroken.core.journal.spikes import SpikeRecord, spikes_in
@@ -72,6 +74,11 @@ SLOW_FACTOR = 1.5
 _NO_CAUSE = "cause not recorded"
 _SITE_LOST = "the site was lost, and its copy was resumed; work after the last copy is not known"
 _CORRUPTIONS_SHOWN = 10
+_DOUBTS_SHOWN = 10
+_LEFT_OUT = (
+    "Snapshots leave out {}, so a resume will not count as verified. If the training does not "
+    "depend on it, set UNBROKEN_VARIABLES=-NAME."
+)
 _SPIKES_SHOWN = 10
 _LINKS_SHOWN = 10
 _NEIGHBOURS = 256
@@ -311,6 +318,7 @@ def account(
             *map(str, links_down[-_LINKS_SHOWN:]),
             *_skip_notes(attempts, surviving),
             *_steering_notes(attempts),
+            *_doubt_notes(attempts),
             *overhead_notes,
             *restart_notes([incident.stages_s for incident in incidents], attempts),
         ],
@@ -694,6 +702,18 @@ def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:
     return [
         f"steered at step {event.step}: {event.facts.get('reason')}" for event in decisions[-1:]
     ]
+
+
+def _doubt_notes(attempts: Sequence[Attempt]) -> list[str]:
+    """Return the latest suspicions, of which the job itself has printed none."""
+    notes = (
+        _LEFT_OUT.format(event.facts.get("reason"))
+        if event.name == UNSAVED.name
+        else f"A resume is not verified: {Finding.of_record(event).reason}."
+        for attempt in attempts
+        for event in attempt.doubt_events
+    )
+    return list(dict.fromkeys(notes))[-_DOUBTS_SHOWN:]
 
 
 def _ready_s(attempt: Attempt) -> float:

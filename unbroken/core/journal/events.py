@@ -333,6 +333,8 @@ DIVERGED = EventType[Found]("diverged")
 """A resume is not exact. The reason has the phrase of `core.journal.inexact`."""
 UNCHECKED = EventType[Found]("unchecked")
 """A suspicion, which makes a resume "not verified". See `core.journal.inexact`."""
+UNSAVED = EventType[Reason]("unsaved")
+"""The `reason` lists objects that snapshots leave out, and on which training may not depend."""
 HALTED = EventType[Open]("halted")
 """A start has ended because of a finding. See `core.journal.inexact.Halt`."""
 NOISY = EventType[Nothing]("noisy")

@@ -48,7 +48,8 @@ class Finding(Struct, frozen=True):
 
     Attributes:
         reason: A clause that names it, such as "`loader.table` could not be restored".
-        advice: Sentences that tell the user what to do. They are logged, but not journalled.
+        advice: Sentences that tell the user what to do. They are not journalled, and those of a
+            suspicion are logged only if a repeated step differs.
         needs: The word of `if_changed` without which training may not go on, if any.
     """
 

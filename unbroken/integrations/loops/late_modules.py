@@ -22,18 +22,19 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from unbroken.core.log import logger
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.readable.amounts import abbreviate
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT, ObjectGraph
 from unbroken.state.discovery.kinds import Kind, kind_of
+from unbroken.training.session.decision import warn_of
 from unbroken.worker.attach.wrapping import process_rank
 
 IMPORTED_LATE = (
     "{} cannot be saved, because the module is first imported during the training. A "
-    "restart would stop. Import the module before the loop"
+    "restart would stop"
 )
 
 
@@ -56,7 +57,8 @@ class LateModules:
         new = sorted(path for path in found if not self._setup.selected.names(path))
         self.changed |= found
         if new and process_rank() == 0:
-            logger.warning(IMPORTED_LATE.format(abbreviate(new)))
+            reason = IMPORTED_LATE.format(abbreviate(new))
+            warn_of(Finding.lost(reason, "Import the module before the loop"))
         if len(sys.modules) != self._num_modules:
             self._num_modules = len(sys.modules)
             self._watch_new_modules()

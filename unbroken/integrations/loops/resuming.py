@@ -222,7 +222,7 @@ class LoopResumer:
         lost = set(filterfalse(leaves, [*self.resume.position.lost_data, *differing]))
         unrestored = [*self.resume.position.lost, *self.resume.missing, *self.resume.differing]
         doubtful = set(filterfalse(leaves, unrestored)) - lost
-        self._variables.setup_check.report_lost(sorted(lost | doubtful), is_silent=True)
+        self._variables.setup_check.note_lost(sorted(lost | doubtful))
         if lost:
             # The job may go back to an older checkpoint that `is_whole`, but only if this snapshot
             # lacks the values, and not if their restore has given other ones.

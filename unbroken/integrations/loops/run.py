@@ -33,9 +33,11 @@ import torch.distributed as dist
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
 from unbroken.core.interpreter.meter import metered
+from unbroken.core.journal.events import UNSAVED, Reason
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
@@ -62,6 +64,7 @@ from unbroken.integrations.loops.resplit import (
 )
 from unbroken.integrations.loops.resuming import LoopResumer
 from unbroken.integrations.loops.saving import capture
+from unbroken.integrations.loops.setup_check import MAX_NAMED
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import StepSkipper
 from unbroken.integrations.loops.trained_objects import TrainedObjects
@@ -214,6 +217,9 @@ class LoopRun(Adapter):
         step = self.own_loop.completed
         self._graph.audit.note_step(step, is_last=self.own_loop.state.is_thorough)
         state = self._variables.state(self._live_names, levels, step, is_finished=self._is_finished)
+        if unsaved := self._variables.newly_unsaved:
+            facts: Reason = {"reason": abbreviate(unsaved, MAX_NAMED)}
+            self.own_loop.session.journal.note(UNSAVED.record(step, facts))
         if self._is_finished and (ending := self._ending.state()):
             state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
         return {

@@ -10,34 +10,29 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import trial_in_force
-from unbroken.core.log import logger
 from unbroken.core.readable.amounts import abbreviate
 from unbroken.data.batch_size import length_of
 from unbroken.data.split import SplitChange
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.saving import Capture
 from unbroken.integrations.loops.sites import SOURCES
+from unbroken.training.session.decision import warn_of
 from unbroken.worker.attach.wrapping import process_rank
 
 MAX_NAMED = 50
 """The most variables that one warning lists."""
 
-CANNOT_BE_SAVED = (
-    "{paths} cannot be saved, so a restart {effect}. UNBROKEN_VARIABLES=NAME saves all attributes "
-    "of an object from before the loop, and UNBROKEN_VARIABLES=-NAME leaves a variable to the "
-    "script. Otherwise create it at the start of each epoch"
-)
-
-UNWATCHED = (
-    "Snapshots leave out {}, so a resume will not count as verified. If the training does not "
-    "depend on it, set UNBROKEN_VARIABLES=-NAME."
+HOW_TO_SAVE = (
+    "UNBROKEN_VARIABLES=NAME saves all attributes of an object from before the loop, and "
+    "UNBROKEN_VARIABLES=-NAME leaves a variable to the script. Otherwise create it at the start of "
+    "each epoch"
 )
 
 _PER_PROCESS_NAME = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
@@ -142,33 +137,23 @@ class SetupCheck:
             return None
         return Finding.suspected(f"{abbreviate([*edited, *changed])} has changed since step {step}")
 
-    def note_unwatched(self, paths: Sequence[str]) -> None:
-        """Log a note, instead of a warning, for unsaved objects of the set-up such as a queue.
+    def note_lost(self, paths: Iterable[str]) -> list[str]:
+        """Note objects that cannot be saved, and return those that are new.
 
-        Their type cannot be saved, but nothing shows that the training reads or changes them.
-        """
-        new = [path for path in paths if path not in self._reported]
-        self.report_lost(new, is_silent=True)
-        if new and process_rank() == 0:
-            logger.info(UNWATCHED.format(abbreviate(new, limit=MAX_NAMED)))
-
-    def report_lost(
-        self, paths: Sequence[str], *, is_silent: bool = False, stops: bool = False
-    ) -> None:
-        """Warn of objects that cannot be saved, once for each path.
-
-        Under `unbroken check`, the paths are also written to a file for its report. With
-        `is_silent`, nothing is logged, because the caller has a message of its own. `stops` means
-        that training is known to depend on them.
+        Under `unbroken check`, the paths are also written to a file for its report.
         """
         new = [path for path in paths if path not in self._reported]
         self._reported.update(new)
         if new and (trial := trial_in_force()) is not None:
             with open(trial.unsaved_file, "a", encoding="utf-8") as file:
                 file.write("".join(f"{path}\n" for path in new))
-        if new and not is_silent and process_rank() == 0:
-            effect = "would stop" if stops else "may change the result"
-            logger.warning(CANNOT_BE_SAVED.format(paths=abbreviate(new, MAX_NAMED), effect=effect))
+        return new
+
+    def warn_of_lost(self, paths: Iterable[str]) -> None:
+        """Warn of data that the training has changed and that cannot be saved, once for each."""
+        if (new := self.note_lost(paths)) and process_rank() == 0:
+            reason = f"{abbreviate(new, MAX_NAMED)} cannot be saved, so a restart would stop"
+            warn_of(Finding.lost(reason, HOW_TO_SAVE))
 
 
 def _sizes_of(loader: Any) -> dict[str, int]:

@@ -13,15 +13,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from unbroken.core.log import logger
+from unbroken.core.journal.inexact import Finding
 from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.saving import Capture
+from unbroken.training.session.decision import warn_of
 from unbroken.worker.attach.wrapping import process_rank
 
 CANNOT_RESUME = (
     "the job cannot resume from step {step}: the loop reads {name}, which an earlier "
-    "iteration has created and which cannot be saved. Create it before the loop or at the start "
-    "of each epoch. Without an edit, add --no-loops, and use the program's own checkpoints"
+    "iteration has created and which cannot be saved"
+)
+ADVICE = (
+    "Create it before the loop or at the start of each epoch. Without an edit, add --no-loops, and "
+    "use the program's own checkpoints"
 )
 
 
@@ -64,4 +68,4 @@ class UnrestorableVariableWarning:
             if is_carried and name not in bound and name not in self.names:
                 self.names.add(name)
                 if process_rank() == 0:
-                    logger.warning(CANNOT_RESUME.format(step=step, name=name))
+                    warn_of(Finding.lost(CANNOT_RESUME.format(step=step, name=name), ADVICE))

@@ -50,6 +50,8 @@ class LoopVariables:
     Attributes:
         referenced: The paths of the set-up's objects that the variables referred to at the last
             snapshot.
+        newly_unsaved: The paths that the last call of `state` was the first to leave out, and that
+            may not matter.
         setup_cursors: The iterators that the set-up has made, by their paths.
     """
 
@@ -58,6 +60,7 @@ class LoopVariables:
         self._levels = levels
         self.setup_check = SetupCheck(graph)
         self.referenced: set[str] | None = None
+        self.newly_unsaved: list[str] = []
         self._digests = StateDigests(graph, trained)
         self._reread_warning = RereadWarning()
         self._unrestorable = UnrestorableVariableWarning()
@@ -69,7 +72,7 @@ class LoopVariables:
     ) -> dict[str, Any]:
         """Return the entries of a rank's snapshot, which resumes in `levels`. The keys are stored.
 
-        It also warns, once, of each variable that cannot be saved.
+        It also warns, once, of each variable that would make a restart stop.
         """
         now = self.capture(live)
         self.referenced = now.referenced
@@ -80,12 +83,13 @@ class LoopVariables:
         )
         if levels:
             self._unrestorable.check(now, self._graph.variables, levels, step)
-        # These have just had a stronger warning, so the general one leaves them out.
-        warned = [path for path in position.lost if path in self._unrestorable.names | late]
-        self.setup_check.report_lost(warned, is_silent=True)
-        self.setup_check.note_unwatched([one for one in position.lost if one in self._graph.lost])
-        self.setup_check.report_lost(position.lost_data, stops=True)
-        self.setup_check.report_lost(position.lost)
+        # These have just had a warning of their own.
+        warned = self._unrestorable.names | late
+        self.setup_check.note_lost(path for path in position.lost if path in warned)
+        # Of the set-up's objects such as a queue, nothing shows that the training uses them.
+        known = (path for path in position.lost_data if path not in self._graph.lost)
+        self.setup_check.warn_of_lost(known)
+        self.newly_unsaved = self.setup_check.note_lost(position.lost)
         return {
             "position": msgspec.msgpack.encode(position),
             "tensors": tensors,

@@ -110,11 +110,16 @@ def send_event(context: RunContext, name: str, facts: dict[str, str]) -> None:
         context.connections.link.send(Note(name=name, at={}, facts=cut))
 
 
-def log_finding(finding: Finding, rank: int = 0) -> None:
-    """Log a finding with which training goes on. Only an inexact resume is a warning."""
-    where = f" on rank {rank}" if rank else ""
-    text = f"{where}: {finding.reason}. {finding.advice}".rstrip()
+def warn_of(finding: Finding, lead: str = "") -> None:
+    """Warn of a finding that rests on a fact: a comparison that differed, or a known change.
+
+    A suspicion is not printed. The journal has it, for `report` and `certify`. Use this function
+    also before a failure, for a loss that would stop a restart.
+    """
     if finding.is_inexact:
-        logger.warning(f"{INEXACT_RESUME}{text}")
-    else:
-        logger.info(f"This resume is not verified{text}")
+        logger.warning(f"{lead}{finding.reason}. {finding.advice}".rstrip())
+
+
+def log_finding(finding: Finding, rank: int = 0) -> None:
+    """Warn of a finding with which a resume goes on, unless it is a suspicion."""
+    warn_of(finding, f"{INEXACT_RESUME} on rank {rank}: " if rank else f"{INEXACT_RESUME}: ")

@@ -15,6 +15,7 @@ has been found once, later resumes go on at once.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NoReturn
 
 from msgspec.structs import replace
@@ -40,8 +41,10 @@ _REPEATED = "Two starts have had the same result, so some state is not restored.
 NOISE_ADVICE = "Two starts differ from each other too, so it has unseeded draws or noisy kernels."
 
 
-def finding_of(comparison: Comparison, step: int, plan: Plan) -> Finding:
-    """Describe the difference, with the command that looks for its cause."""
+def finding_of(
+    comparison: Comparison, step: int, plan: Plan, suspicions: Sequence[Finding]
+) -> Finding:
+    """Describe the difference, with its possible causes and the command that looks for others."""
     reason = f"step {step} was recomputed with a different {comparison.differing}"
     check = f"unbroken check --steps {2 * max(1, plan.step)}"
     if (attached := nearest_training()) is None:
@@ -49,7 +52,8 @@ def finding_of(comparison: Comparison, step: int, plan: Plan) -> Finding:
     else:
         advice = f"To find the cause, run `{check} {attached.attachment.arguments}`."
     needs = Permission.DATA if comparison.evidence == "batch" else Permission.LOST
-    return Finding.differed(reason, advice, needs)
+    causes = [f"A possible cause: {one.reason}. {one.advice}".rstrip() for one in suspicions]
+    return Finding.differed(reason, " ".join([*causes, advice]), needs)
 
 
 def start_again(

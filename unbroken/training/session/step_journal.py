@@ -90,6 +90,7 @@ class StepJournal:
         self.may_round = bool(nondeterminism(context.settings.device, models))
         self._has_changes = bool(generation.differences) or context.config.allow_lossy
         self._is_inexact = False
+        self._suspicions: list[Finding] = []
         self._applied: Applied | None = None
         self._agreeing: set[str] = set()
         self._recomputed: RecomputedSteps | None = None
@@ -133,6 +134,8 @@ class StepJournal:
     def found(self, finding: Finding) -> None:
         """Journal a finding with which training goes on."""
         self._is_inexact |= finding.is_inexact
+        if not finding.is_inexact:
+            self._suspicions.append(finding)
         self.note(finding.record(self._counters.step))
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
@@ -310,7 +313,7 @@ class StepJournal:
     def _judge_difference(self, comparison: Comparison) -> None:
         """A repeated step differs: go on as inexact, or end this start (`differing_step.py`)."""
         context, plan, step = self._context, self.plan, self._counters.step
-        finding = finding_of(comparison, step, plan)
+        finding = finding_of(comparison, step, plan, self._suspicions)
         is_evidence = comparison.evidence and not self._may_differ(comparison)
         if is_evidence and not is_allowed(finding, context.config):
             if not self._is_noise(comparison):

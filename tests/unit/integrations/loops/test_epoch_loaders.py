@@ -61,11 +61,11 @@ def test_another_batch_size_of_such_a_sampler_is_noticed(tmp_path):
 )
 @pytest.mark.parametrize("fail_after", [8, 11])
 def test_the_previous_epochs_loader_is_lost_only_if_it_may_be_read(
-    tmp_path, capsys, build, is_lost, fail_after
+    tmp_path, build, is_lost, fail_after
 ):
     script = Script(tmp_path, "import functools" + SLICES.format(build=build))
     script.attached(fail_after, every=1)
     resumed = script.attached()
-    assert ("cannot be saved" in capsys.readouterr().err) == is_lost
+    assert ("Snapshots leave out" in script.notes()) == is_lost
     assert bool(script.findings()) == is_lost
     assert is_lost or resumed == script.plain()

@@ -295,28 +295,26 @@ def test_I13_two_resumes_are_exact_and_silent(name, tmp_path, runtime, capsys):
 @pytest.mark.parametrize(
     "close", ["assert self.batches.queue.empty()", "list(self.batches.queue.queue)"]
 )
-def test_I24_the_use_of_a_dropped_iterators_unsaved_part_is_named(close, tmp_path, runtime, capsys):
+def test_I24_the_use_of_a_dropped_iterators_unsaved_part_is_named(close, tmp_path, runtime):
     script = Script(tmp_path, EPOCHS.format(close=close))
     expected = script.plain()
     script.attached(fail_after=8)
     assert script.attached() == expected
-    assert "epochs.batches.queue could not be restored" in capsys.readouterr().err
+    assert "epochs.batches.queue could not be restored" in script.notes()
     assert script.verdict() == "not verified"
 
 
-def test_I24_an_entry_whose_key_cannot_be_saved_is_named_by_its_place(tmp_path, runtime, capsys):
+def test_I24_an_entry_whose_key_cannot_be_saved_is_named_by_its_place(tmp_path, runtime):
     body = "waiting.setdefault((step, queue.Queue()), step)"
     text = "import queue\nwaiting = {}" + STEPS.format(body=body, result="0")
     script = Script(tmp_path, text)
     script.attached(fail_after=2, every=1)
     script.attached()
-    said = capsys.readouterr().err
+    said = script.notes()
     assert "not verified: waiting[#0]" in said and "sequence" not in said
 
 
-def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(
-    tmp_path, runtime, capsys
-):
+def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(tmp_path, runtime):
     text = """
         def batches(results):
             num_good = 0
@@ -330,7 +328,7 @@ def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(
     script = Script(tmp_path, text)
     script.attached(fail_after=8)
     script.attached()
-    assert "batches.num_good could not be restored" in capsys.readouterr().err
+    assert "batches.num_good could not be restored" in script.notes()
     assert script.verdict() != "verified"
 
 

@@ -71,8 +71,6 @@ HIDDEN = {
         "numbers",
     ),
 }
-UNWATCHED = {"running", "base", "cells", "ready", "ours", "advance.__self__"}
-"""Only their type is known, so they cause no warning."""
 
 
 def script_with(folder, case):
@@ -96,13 +94,12 @@ def test_I38_hidden_state_that_changes_the_result_stops_the_resume(
 ):
     script, name = script_with(tmp_path, case), HIDDEN[case][2]
     script.attached(fail_after)
-    at_first_snapshot = capsys.readouterr().err
-    assert (f"Snapshots leave out {name}" if name in UNWATCHED else name) in at_first_snapshot
-    assert ("WARNING" in at_first_snapshot) == bool(name and name not in UNWATCHED)
+    assert "WARNING" not in capsys.readouterr().err
+    assert not name or f"Snapshots leave out {name}" in script.notes()
     assert "was recomputed with a different" in script.refusal()
     assert script.allowing("lost") is not None
     said = capsys.readouterr().err
-    assert not name or f"not verified: {name} could not be restored" in said
+    assert not name or f"A possible cause: {name} could not be restored" in said
     assert script.verdict() == "inexact" and "WARNING" in said
 
 
@@ -235,7 +232,7 @@ def test_I38_a_repaired_script_resumes_exactly_after_any_number_of_stops(tmp_pat
     assert [resume.verdict for resume in script.certificate().resumes] == ["verified"]
 
 
-def test_a_list_of_native_objects_is_named_once(tmp_path, capsys):
+def test_a_list_of_native_objects_is_named_once(tmp_path):
     text = """
         import hashlib
         results = {}
@@ -246,8 +243,7 @@ def test_a_list_of_native_objects_is_named_once(tmp_path, capsys):
     """
     script = Script(tmp_path, text)
     script.attached(fail_after=8)
-    warning = "WARNING: results['images'], results['pair'][1] cannot be saved"
-    assert warning in capsys.readouterr().err
+    assert "leave out results['images'], results['pair'][1], so" in script.notes()
     script.attached()
     (resume,) = script.certificate().resumes
     assert resume.verdict == "not verified"
@@ -280,15 +276,15 @@ def test_a_data_file_that_has_changed_is_reported_by_what_it_changes_first(tmp_p
     assert script.certificate().grade == "inexact"
 
 
-def test_an_edited_script_continues_with_a_warning(tmp_path, capsys):
+def test_an_edited_script_continues_and_its_report_names_the_edit(tmp_path):
     script = Script(tmp_path, LOOP.replace("hidden", "1"))
     script.attached(fail_after=8)
     script.write("# A comment is no edit.\n" + LOOP.replace("hidden", "1"))
     assert script.attached(fail_after=2) is None
-    assert "has changed" not in capsys.readouterr().err
+    assert "has changed" not in script.notes()
     script.write(LOOP.replace("hidden", "2"))
     assert script.allowing("edits") is not None and script.num_updates == 9
-    assert "train.py has changed since step 6" in capsys.readouterr().err
+    assert "train.py has changed since step 6" in script.notes()
     assert script.certificate().grade == "inexact"
 
 
@@ -336,8 +332,9 @@ def test_a_counter_beside_something_opaque_is_named(tmp_path, capsys):
     script = Script(tmp_path, SOBOL + "\npoints.handle = object()" + SOBOL_LOOP)
     script.attached(fail_after=7)
     assert "WARNING" not in capsys.readouterr().err
-    assert "step 7 was recomputed with a different loss" in script.refusal()
-    assert "not verified: points.num_generated could not be given" in capsys.readouterr().err
+    refusal = script.refusal()
+    assert "step 7 was recomputed with a different loss" in refusal
+    assert "A possible cause: points.num_generated could not be given" in refusal
 
 
 @pytest.mark.filterwarnings(

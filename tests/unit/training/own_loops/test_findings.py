@@ -15,7 +15,7 @@ def test_an_older_release_reads_only_a_measured_or_known_change_as_inexact():
     assert [is_inexact([one.facts["reason"]]) for one in records] == [True, True, False]
 
 
-def test_rank_0_logs_and_journals_the_findings_of_all_ranks_once(capsys):
+def test_rank_0_journals_the_findings_of_all_ranks_once_and_logs_no_suspicion(capsys):
     common, of_last, late = Finding.suspected("a"), Finding.changed("b"), Finding.changed("c")
     journal = []
     session = SimpleNamespace(
@@ -31,7 +31,6 @@ def test_rank_0_logs_and_journals_the_findings_of_all_ranks_once(capsys):
     findings.add(common, of_last, late)
     assert journal == [common, of_last, late]
     assert capsys.readouterr().err.splitlines() == [
-        "unbroken: This resume is not verified: a.",
         "unbroken: WARNING: inexact resume on rank 2: b.",
         "unbroken: WARNING: inexact resume: c.",
     ]

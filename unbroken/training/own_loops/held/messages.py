@@ -8,10 +8,10 @@ import torch
 
 from unbroken.core.errors import describe
 from unbroken.core.journal.inexact import Finding
-from unbroken.core.log import logger
 from unbroken.core.readable.amounts import abbreviate
 from unbroken.state.discovery.sizes import LargeVariables
 from unbroken.training.own_loops.held.record import top_object_of
+from unbroken.training.session.decision import warn_of
 
 MAX_NAMES_IN_WARNING = 4
 MAX_NAMES_IN_NOTE = 12
@@ -38,11 +38,12 @@ class SaveReporter:
         newly_lost = [path for path in lost if path not in self._reported_lost]
         self._reported_lost.update(newly_lost)
         if newly_lost and _is_rank_zero():
-            logger.warning(
-                f"{abbreviate(newly_lost, MAX_NAMES_IN_WARNING)} has changed and cannot "
-                "be saved, so a restart may change the result. Create it before training begins, "
-                "or set UNBROKEN_VARIABLES=-NAME if the training does not depend on it"
+            names = abbreviate(newly_lost, MAX_NAMES_IN_WARNING)
+            advice = (
+                "Create it before training begins, or set UNBROKEN_VARIABLES=-NAME if the training "
+                "does not depend on it"
             )
+            warn_of(Finding.lost(f"{names} has changed and cannot be saved", advice))
         self._large.report(
             (top_object_of(path), tensor) for path, tensors in stored.items() for tensor in tensors
         )
@@ -82,9 +83,8 @@ def left_to_script(paths: Sequence[str]) -> Finding:
 
 def report_failed_scan(error: Exception) -> None:
     """Warn that the search for changes has ended on this rank, because of `error`."""
-    logger.warning(
-        f"the state beside the model is no longer saved, so a restart would stop: {describe(error)}"
-    )
+    reason = "the state beside the model is no longer saved, so a restart would stop"
+    warn_of(Finding.lost(f"{reason}: {describe(error)}"))
 
 
 def _is_rank_zero() -> bool:
