@@ -23,7 +23,7 @@ from __future__ import annotations
 import contextlib
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -100,6 +100,10 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
         inner: The loader's batch sampler.
         order: The stateful objects below the loader.
     """
+
+    def __new__(cls, inner: Any, order: OrderState) -> PositionedBatches:
+        made: PositionedBatches = object.__new__(_subclass_for(inner.__class__))
+        return made
 
     def __init__(self, inner: Any, order: OrderState) -> None:
         self._order = order
@@ -396,6 +400,13 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
     def _write(self, state: Mapping[str, Any]) -> None:
         self._order.write(state)
         self._globals.write(state["streams"])
+
+
+@cache
+def _subclass_for(kind: type) -> Any:
+    """Return the wrapper's class, with which `type(loader.batch_sampler)(...)` builds a `kind`."""
+    members = {"__new__": lambda _, *args, **kwargs: kind(*args, **kwargs), "__module__": __name__}
+    return type(PositionedBatches.__name__, (PositionedBatches,), members)
 
 
 def _with_latest(entries: Mapping[int, Any], number: int, value: Any, limit: int) -> dict[int, Any]:

@@ -84,6 +84,8 @@ def test_what_does_not_come_again_exactly_is_told_and_a_loader_gets_its_own_samp
     before = loader.batch_sampler
     placed = PositionedLoader(loader, 0)
     assert loader.batch_sampler is not before
+    rebuilt = type(loader.batch_sampler)(range(4), 3, drop_last=False)
+    assert type(rebuilt) is type(before) and list(rebuilt) == [[0, 1, 2], [3]]
     assert (placed.inexact, len(loader.batch_sampler), loader.batch_sampler.batch_size) == (
         "",
         BATCHES,

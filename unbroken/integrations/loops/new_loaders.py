@@ -30,7 +30,7 @@ def constructed_attributes(value: Any) -> dict[str, Any]:
     if issubclass(type(value), DataLoader):
         attributes.pop("_get_iterator", None)
         for name, child in attributes.items():
-            if type(child) is PositionedBatches:
+            if issubclass(type(child), PositionedBatches):
                 attributes[name] = child._inner
             elif type(child) is Pass or name == "_iterator":
                 attributes[name] = None
