@@ -397,7 +397,9 @@ class LoopRun(Adapter):
         # The iterable may be a generator that trains. If the snapshot has a goal for this cursor,
         # it is from a release that read such a generator again, and must be resumed in that way.
         if type(iterable) is not range and level.cursor.goal is None and not self._is_finished:
-            items = follow_generator(level, iterable, lambda: self._pending_resume is not None)
+            items = self.own_loop.safeguard.call(
+                lambda: follow_generator(level, iterable, lambda: self._pending_resume is not None)
+            )
             if items is not None:
                 level.cursor = None
                 level.has_inner = self.is_reading_generator = True
