@@ -158,7 +158,8 @@ def _is_unstarted_training_generator(value: Any) -> bool:
         return False
     source = SOURCES.get(value.gi_code.co_filename)
     scope = None if source is None else source.scope_of(value.gi_code)
+    frame = cast(FrameType, value.gi_frame)
     return source is not None and any(
-        site.scope is scope and (site.is_training or training_bindings(site, value.gi_frame))
+        site.scope is scope and (site.is_training or training_bindings(site, frame))
         for site in source.sites.values()
     )
