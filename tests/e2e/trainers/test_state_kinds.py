@@ -92,8 +92,9 @@ def test_follow_finds_modules_and_optimizers_and_names_the_loops_variables(direc
     for step in (2, 4, 7):
         scripts.fail(follow, directory, kind, step)
     assert follow(directory, kind) == follow(None, kind)
-    said = capfd.readouterr().err
-    assert "not restored: best." in said and "WARNING" not in said
+    reasons = unbroken.open(directory).certify().resumes[-1].reasons
+    assert any(reason.endswith("not restored: best") for reason in reasons)
+    assert "WARNING" not in capfd.readouterr().err
 
 
 @pytest.mark.filterwarnings("ignore:step 6 was interrupted")

@@ -230,7 +230,7 @@ def test_an_attached_loop_with_odd_values_in_its_history_resumes_with_consent(di
     resumed = script.allowing("lost")
     assert script.num_updates == STEPS - CRASH_AFTER
     assert resumed == script.plain()
-    assert "history[0]['meta'] cannot be saved" in said.text
+    assert "Snapshots leave out history[0]['meta']" in script.notes()
     assert "turned off" not in said.text and "not protected" not in said.text
 
 

@@ -223,6 +223,7 @@ class LoopResumer:
         unrestored = [*self.resume.position.lost, *self.resume.missing, *self.resume.differing]
         doubtful = set(filterfalse(leaves, unrestored)) - lost
         self._variables.setup_check.note_lost(sorted(lost | doubtful))
+        self._variables.setup_check.warned |= lost
         if lost:
             # The job may go back to an older checkpoint that `is_whole`, but only if this snapshot
             # lacks the values, and not if their restore has given other ones.

@@ -57,6 +57,9 @@ class SetupCheck:
     """Records this process's set-up, and compares it with a snapshot's.
 
     Create it when the outermost loop is entered, before any variable is restored.
+
+    Attributes:
+        warned: The paths of the lost data that a message has named.
     """
 
     def __init__(self, graph: LoopGraph) -> None:
@@ -76,6 +79,7 @@ class SetupCheck:
             {name: value for name, value in numbers.items() if not _PER_PROCESS_NAME.search(name)},
         )
         self._reported: set[str] = set()
+        self.warned: set[str] = set()
 
     def measure_loaders(self, loaders: Mapping[str, Any]) -> None:
         """Record the loaders' sizes. Call before the restore. It runs the script's `__len__`."""
@@ -151,7 +155,10 @@ class SetupCheck:
 
     def warn_of_lost(self, paths: Iterable[str]) -> None:
         """Warn of data that the training has changed and that cannot be saved, once for each."""
-        if (new := self.note_lost(paths)) and process_rank() == 0:
+        new = [path for path in paths if path not in self.warned]
+        self.warned.update(new)
+        self.note_lost(new)
+        if new and process_rank() == 0:
             reason = f"{abbreviate(new, MAX_NAMED)} cannot be saved, so a restart would stop"
             warn_of(Finding.lost(reason, HOW_TO_SAVE))
 

@@ -86,6 +86,7 @@ class LoopVariables:
         # These have just had a warning of their own.
         warned = self._unrestorable.names | late
         self.setup_check.note_lost(path for path in position.lost if path in warned)
+        self.setup_check.warned |= warned
         # Of the set-up's objects such as a queue, nothing shows that the training uses them.
         known = (path for path in position.lost_data if path not in self._graph.lost)
         self.setup_check.warn_of_lost(known)
