@@ -33,9 +33,11 @@ import torch.distributed as dist
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
 from unbroken.core.interpreter.meter import metered
+from unbroken.core.journal.events import UNSAVED, Reason
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
@@ -62,6 +64,7 @@ from unbroken.integrations.loops.resplit import (
 )
 from unbroken.integrations.loops.resuming import LoopResumer
 from unbroken.integrations.loops.saving import capture
+from unbroken.integrations.loops.setup_check import MAX_NAMED
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import StepSkipper
 from unbroken.integrations.loops.trained_objects import TrainedObjects
@@ -74,6 +77,11 @@ from unbroken.worker.attach.repeated_code import REPEATING
 
 _EPOCHS_UNTIL_TRUSTED = 2
 """A restore is suspected of causing errors until the resumed epoch and one more have ended."""
+
+_INTERRUPTED = (
+    "Training continues without snapshots. To protect it, move the code between the calls of run() "
+    "into a handler"
+)
 
 
 class LoopRun(Adapter):
@@ -92,7 +100,7 @@ class LoopRun(Adapter):
 
     Attributes:
         optimizers: Those of `trained`.
-        indirect_sites: The inner loops that train only through `bindings`.
+        indirect_sites: The inner loops that train through callbacks.
         is_reading_generator: Whether any level so far has read a generator that trains.
         exits: The clean-up that runs when the training ends.
     """
@@ -110,12 +118,10 @@ class LoopRun(Adapter):
         super().__init__(None, directory)
         self._is_late = is_late
         self.optimizers = list(trained.optimizers.values())
-        self._bindings = bindings
-        self.indirect_sites = {
-            site
-            for site in (inner_sites(root.site, bindings) if bindings else ())
-            if site.trains_with(SOURCES.values(), bindings or {})
-        }
+        self._is_found_indirectly = bindings is not None
+        self._bindings: Bindings = {}
+        self.indirect_sites: set[Site] = set()
+        self._add_bindings(root.site, bindings or {})
         self.is_reading_generator = False
         self.exits = contextlib.ExitStack()
         self._graph = graph
@@ -123,6 +129,8 @@ class LoopRun(Adapter):
         self._trained = trained
         self._levels = [root]
         """The training loops that are running, from the outermost."""
+        self._reader = root.frame.f_back if root.site.is_in_generator else None
+        """If the outermost loop is in a generator, the frame that has started that generator."""
         self._num_untracked_loops = 0
         """How many training loops are running inside the last level without being levels."""
         self._pending_resume: LoopResumer | None = None
@@ -157,7 +165,7 @@ class LoopRun(Adapter):
             settings["held_engines"] = "in modules"
         if self._graph.has_endless_loader:
             settings["endless_loaders"] = "replayed"
-        if self._bindings:
+        if self._is_found_indirectly:
             settings["found"] = "indirectly"
         if self._is_late:
             settings["opened"] = "late"
@@ -209,6 +217,9 @@ class LoopRun(Adapter):
         step = self.own_loop.completed
         self._graph.audit.note_step(step, is_last=self.own_loop.state.is_thorough)
         state = self._variables.state(self._live_names, levels, step, is_finished=self._is_finished)
+        if unsaved := self._variables.newly_unsaved:
+            facts: Reason = {"reason": abbreviate(unsaved, MAX_NAMED)}
+            self.own_loop.session.journal.note(UNSAVED.record(step, facts))
         if self._is_finished and (ending := self._ending.state()):
             state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
         return {
@@ -335,11 +346,26 @@ class LoopRun(Adapter):
 
     def follows(self, site: Site, frame: FrameType) -> bool:
         """Return True if a generator's loop, or one of `indirect_sites`, belongs to this run."""
+        is_of_engine = site.source.is_engine and site in self.indirect_sites
+        if site.is_in_generator and not is_of_engine and not self.has_generator(frame):
+            return False
+        if site.is_training and not is_of_engine:
+            return True
         # An engine's evaluator runs the same loop as its trainer, with another step function.
-        if site in self.indirect_sites:
-            return bool(self.own_loop.safeguard.call(lambda: training_bindings(site, frame)))
-        generators = (level.generator for level in self._levels if level.generator is not None)
-        return site.is_training and any(runs_in(one, frame) for one in generators)
+        bindings = self.own_loop.safeguard.call(lambda: training_bindings(site, frame))
+        if bindings and site not in self.indirect_sites:
+            self._add_bindings(site, bindings)
+        return bool(bindings)
+
+    def has_generator(self, frame: FrameType) -> bool:
+        """Return True if a restart can get back into this frame of a generator."""
+        return runs_in(self._levels, frame)
+
+    def _add_bindings(self, site: Site, bindings: Bindings) -> None:
+        """Note the callbacks of a loop, and the loops inside it that train through them."""
+        self._bindings = {**bindings, **self._bindings}
+        inner = inner_sites(site, bindings) if bindings else ()
+        self.indirect_sites |= {one for one in inner if one.trains_with(SOURCES.values(), bindings)}
 
     def close_generator(self, frame: FrameType, site: Site) -> None:
         """Close the training generator that this `for` statement reads, if it reads one.
@@ -372,7 +398,9 @@ class LoopRun(Adapter):
         # The iterable may be a generator that trains. If the snapshot has a goal for this cursor,
         # it is from a release that read such a generator again, and must be resumed in that way.
         if type(iterable) is not range and level.cursor.goal is None and not self._is_finished:
-            items = follow_generator(level, iterable, lambda: self._pending_resume is not None)
+            items = self.own_loop.safeguard.call(
+                lambda: follow_generator(level, iterable, lambda: self._pending_resume is not None)
+            )
             if items is not None:
                 level.cursor = None
                 level.has_inner = self.is_reading_generator = True
@@ -413,6 +441,8 @@ class LoopRun(Adapter):
         level = self._levels[-1]
         if self._is_finished:
             return False
+        if self._reader is not None:
+            self._require_same_reader()
         if self._pending_resume is not None:
             self._continue_resume(self._pending_resume, level)
         elif level is self._levels[0] and level.is_about_to_end:
@@ -575,7 +605,7 @@ class LoopRun(Adapter):
     def _prepare_level(self, level: Level) -> None:
         """Set up a level that has just been entered, before its iterable is evaluated."""
         level.has_inner = level.site.has_inner
-        if self._bindings is not None:
+        if self._bindings:
             inner = inner_sites(level.site, self._bindings)
             level.has_inner |= not self.indirect_sites.isdisjoint(inner)
         if isinstance(level.site.node, ast.For):
@@ -633,6 +663,18 @@ class LoopRun(Adapter):
             self.log({"learning_rate": self._updates.learning_rate})
 
     @guarded
+    def _require_same_reader(self) -> None:
+        """Take no further snapshot once the generator has returned to the script and is continued.
+
+        Ignite's `interrupt()` does that. A restart from a later step would run the code between the
+        two calls of `run()` only after the training.
+        """
+        root = self._levels[0]
+        if self._reader is not None and root.frame.f_back is not self._reader:
+            reason = f"the loop at {root.site.place} has been interrupted"
+            self.own_loop.safeguard.turn_off_on_all_ranks(reason, _INTERRUPTED)
+
+    @guarded
     def _compare_ranks(self, *, is_last: bool) -> None:
         self._lockstep.compare(self.own_loop, is_last=is_last)
 
@@ -659,6 +701,7 @@ class LoopRun(Adapter):
             Refused: A restart has left the loop without ever reaching the saved position.
         """
         self._skipper.allow_updates()
+        self._require_same_reader()
         # After a pause the run is unfinished, and the next launch continues at the last step's end.
         # `abandon` saves the state of that moment if it has not changed since.
         if self._updates.is_paused:
