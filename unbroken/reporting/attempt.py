@@ -45,13 +45,13 @@ class Attempt:
         stalls_s: Snapshot stalls, by the step that they delayed. `evaluations_s` likewise.
         regroups: The changes of the process group that training continued through, by the step that
             they delayed.
-        events: The last event of each name, but the first `recovery`.
+        events: The last event of each name. Of `recovery`, only the first before any step is kept.
         corruption_events: All events about silent data corruption.
         spike_events: All events about spikes.
         doubt_events: All suspicions about its resume, and about state that its snapshots leave out.
         rescue_events: The events of the rescue after this generation's failure.
-        links_down: The outages of links that training has outlasted, by the last step before each
-            was over.
+        links_down: The outages of links that have restarted no worker. The key is the last step
+            that had ended when the link came back.
         skipped: The steps that were left out because of an error or an anomaly.
         differences: What its restore has found changed, such as files and packages.
         copied_s: When a copy wrote its log entry anew, as Unix time, or 0 if nothing shows that.

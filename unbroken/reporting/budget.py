@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from unbroken.core.scheduler.scheduler_job import BY_HAND
 from unbroken.planner.quantities import Money
 from unbroken.reporting.ledger import CAUSES, Ledger
 
@@ -84,6 +85,6 @@ def _one_off_hours(ledger: Ledger) -> float:
     """Return the device-hours that the remaining steps will not repeat."""
     startup_s = ledger.lost_s["startup"]
     first_s = startup_s - sum(one.lost_s.get("startup", 0.0) for one in ledger.incidents)
-    by_hand = (one for one in ledger.incidents if one.kind == "stop" and not one.stop_cause)
+    by_hand = (one for one in ledger.incidents if one.kind == "stop" and one.stop_cause in BY_HAND)
     first_hours = ledger.device_hours["startup"] * first_s / (startup_s or 1)
     return first_hours + sum(one.device_hours for one in by_hand)

@@ -4,6 +4,10 @@
 step 100 is one `Incident`. It costs detection, a restart, a restore and 20 recomputed steps. A step
 *survives* if no later resume went back before it. The effective training time ratio (ETTR) is the
 productive share of the wall time. Start at `account`.
+
+An `Attempt` is one generation's journal. Its START event has these moments: "launched_s" (the
+launcher began), "process" (the start-up ended), "rendezvous" (the ranks were connected) and "align"
+(the loop was ready). A *checkpoint-only* folder, as `Store` and DCP write it, records no steps.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ from unbroken.core.journal.spikes import SpikeRecord, spikes_in
 from unbroken.core.protocol.rank_ranges import name_ranks
 from unbroken.core.restarts.failures import OUTAGES
 from unbroken.core.restarts.silence import LinkDown
-from unbroken.core.scheduler.scheduler_job import stop_in_words
+from unbroken.core.scheduler.scheduler_job import BY_HAND, stop_in_words
 from unbroken.diagnosis.causes import Cause, GiveUpReport, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
@@ -95,7 +99,7 @@ class Incident(Struct, frozen=True, kw_only=True):
 
     `node` names the node of the rank that failed, if the job had several. `rescue` tells whether
     `step` was saved after the failure. An incident `is_final` if the run has not resumed since.
-    `ranks` is the world size that it interrupted, and `stop_cause` Slurm's reason for a stop.
+    `ranks` is the world size that it interrupted, and `stop_cause` the recorded reason for a stop.
     `evicted` names the device or node that the job has left because of it.
     """
 
@@ -119,8 +123,8 @@ class Incident(Struct, frozen=True, kw_only=True):
     stages_s: dict[str, float] = {}
     """The seconds in each stage of the launcher's restart (`restarts.STAGES`), if there was one."""
     is_pause: bool = False
-    """Whether the job was stopped from outside or has ended, and a later launch went on from that
-    very step. Pages and tables list it apart from the incidents.
+    """Whether a later launch went on from the very step at which the job had ended or was stopped
+    by hand. Pages and tables list it apart from the incidents.
     """
     is_site_change: bool = False
     """Whether training went on from a copy. `step` is then the last one that the copy knows."""
@@ -238,6 +242,7 @@ def read_ledger(repository: Repository, since_s: float = 0.0) -> Ledger:
     first = next(iter(reader.attempts()), None) if since_s else None
     if first and first.generation.number and (launched_s := first.moment(START, "launched_s")):
         before = next(entries_of(repository, first.generation.number - 1), None)
+        # The same launch has opened an earlier generation, which `since_s` has cut off.
         if before is not None and launched_s <= to_unix(before.time) < since_s:
             return read_ledger(repository, launched_s)
     return ledger_from(repository, reader)
@@ -352,8 +357,9 @@ def _book_incident(
     warm_up_s = book.train(attempt, survives_to, cause)
     lost_s[cause] += warm_up_s
     stopped = before.events[STOPPED.name].facts if STOPPED.name in before.events else {}
-    # The launcher's stops record "restart", and the scheduler's record "cause".
-    is_by_hand = kind == "stop" and not (stopped.get("restart") or stopped.get("cause"))
+    # The launcher's own stops record "restart".
+    stop_cause = str(stopped.get("cause", ""))
+    is_by_hand = kind == "stop" and not stopped.get("restart") and stop_cause in BY_HAND
     return Incident(
         time=to_utc(at_s),
         at_s=at_s - start_s,
@@ -371,7 +377,7 @@ def _book_incident(
         output=_recovery_fact(attempt, "output"),
         is_corruption=kind == "rollback" and _ended_in_corruption(before),
         ranks=before.generation.world_size,
-        stop_cause=str(stopped.get("cause", "")),
+        stop_cause=stop_cause,
         is_pause=is_by_hand and before.last_step == attempt.generation.base_step,
         is_site_change=has_moved,
         device_hours=hours + discarded_hours + warm_up_s * attempt.generation.world_size / HOUR_S,
@@ -419,7 +425,13 @@ class _Book:
         )
 
     def train(self, attempt: Attempt, survives_to: int, warm_up_cause: str) -> float:
-        """Book a generation's steps and its shutdown. Returns its warm-up time."""
+        """Book a generation's steps and its shutdown. Returns its warm-up time.
+
+        A step's time is its stall, its evaluation and its `work`. The `extra` of a slow step is
+        its work beyond the usual. That is charged to the first cause that fits: the warm-up (in the
+        first step), a regrouping, a link's outage, a snapshot, or else stragglers. The remaining
+        work is productive up to the step `survives_to`, and recomputed after it.
+        """
         steps = np.asarray(attempt.steps)
         if not self._per_step:
             self._earlier_step_s = _checkpointed_step_s(attempt) or self._earlier_step_s
@@ -453,8 +465,8 @@ class _Book:
         self._add("restart", times_s, regrouping)
         self._note_survived(attempt, times_s, regrouping)
         is_delayed = np.zeros_like(is_first)
-        for last, down in attempt.links_down.items():
-            is_delayed |= (steps > down.after) & (steps <= last + 2)
+        for last_step, down in attempt.links_down.items():
+            is_delayed |= (steps > down.after) & (steps <= last_step + 2)
         cut_off = (extra - regrouping) * (is_delayed & ~is_first)
         self._add("outage", times_s, cut_off)
         work, extra = work - regrouping - cut_off, extra - regrouping - cut_off
@@ -532,7 +544,7 @@ class _Book:
     def interrupt(self, before: Attempt, after: Attempt, kind: Kind) -> str:
         """Book the time until the next generation's processes are started.
 
-        Returns the cause for the rest of its start.
+        Returns the cause for the rest of its start: "restart" within a launch, else "startup".
         """
         process_s = after.moment(START, "process") or self._training_from_s(after)
         launched_s = after.moment(START, "launched_s")
@@ -577,6 +589,7 @@ class _Book:
 
 
 def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
+    """Say why `before` has ended: from its own events, or else from the launcher's in `after`."""
     if hang := before.events.get(HANG.name):
         return "hang", str(
             hang.facts.get("text") or f"rank {hang.facts.get('rank')} made no progress"

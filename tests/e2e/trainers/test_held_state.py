@@ -86,7 +86,7 @@ def test_I21_what_cannot_be_saved_is_named_at_once_and_needs_consent_at_a_resume
 
 
 @pytest.mark.long
-def test_I24_a_teacher_that_the_script_builds_differently_is_named(directory):
+def test_I24_a_teacher_that_the_script_builds_differently_is_named(directory, capfd):
     class Unseeded(scripts.Teacher):
         def __init__(self, model):
             super().__init__(model)
@@ -95,8 +95,7 @@ def test_I24_a_teacher_that_the_script_builds_differently_is_named(directory):
     starts = iter(range(2))
     scripts.fail(scripts.hugging_face, directory, Unseeded, 5)
     scripts.hugging_face(directory, Unseeded)
-    (resume,) = unbroken.open(directory).certify().resumes
-    assert "Keeps.keeper could not be given its earlier values" in resume.reasons
+    assert "Keeps.keeper could not be given its earlier values" in capfd.readouterr().err
 
 
 @pytest.mark.long
@@ -120,15 +119,14 @@ def test_a_flag_that_guards_an_open_file_is_left_to_the_script(directory, tmp_pa
 
 
 @pytest.mark.long
-def test_I24_a_constant_that_a_hook_takes_from_the_restored_model_is_named(directory):
+def test_I24_a_constant_that_a_hook_takes_from_the_restored_model_is_named(directory, capfd):
     class Hidden(scripts.Anchor):
         def begin(self, model):
             self.teacher.body[0].weight.data.copy_(model.body[0].weight)
 
     scripts.fail(scripts.lightning, directory, Hidden, 5)
     scripts.lightning(directory, Hidden)
-    (resume,) = unbroken.open(directory).certify().resumes
-    assert "model.keeper could not be given its earlier values" in resume.reasons
+    assert "model.keeper could not be given its earlier values" in capfd.readouterr().err
 
 
 @pytest.mark.long

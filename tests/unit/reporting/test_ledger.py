@@ -67,8 +67,13 @@ def test_every_second_has_its_cause(run: TimedRun) -> None:
 
 @pytest.mark.parametrize(
     ("facts", "base", "is_pause"),
-    [({}, 100, True), ({}, 90, False), ({"cause": "time_limit"}, 100, False)],
-    ids=["by-hand", "lost-steps", "scheduler"],
+    [
+        ({}, 100, True),
+        ({"cause": "request"}, 100, True),
+        ({}, 90, False),
+        ({"cause": "time_limit"}, 100, False),
+    ],
+    ids=["by-hand", "unbroken-stop", "lost-steps", "scheduler"],
 )
 def test_a_pause_is_no_incident(run: TimedRun, facts, base, is_pause) -> None:
     run.event("stopped", signal="SIGINT", **facts)

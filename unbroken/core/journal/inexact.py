@@ -48,15 +48,16 @@ class Finding(Struct, frozen=True):
 
     Attributes:
         reason: A clause that names it, such as "`loader.table` could not be restored".
-        advice: Sentences that tell the user what to do. They are not journalled, and those of a
-            suspicion are logged only if a repeated step differs.
+        advice: Sentences that tell the user what to do. They are not journalled.
         needs: The word of `if_changed` without which training may not go on, if any.
+        has_differed: Of a suspicion: a value was compared and is not equal, but may be unused.
     """
 
     evidence: Evidence
     reason: str
     advice: str = ""
     needs: Permission | None = None
+    has_differed: bool = False
 
     @classmethod
     def differed(
@@ -78,8 +79,8 @@ class Finding(Struct, frozen=True):
         return cls(Evidence.CHANGED, reason, advice)
 
     @classmethod
-    def suspected(cls, reason: str, advice: str = "") -> Finding:
-        return cls(Evidence.SUSPECTED, reason, advice)
+    def suspected(cls, reason: str, advice: str = "", *, has_differed: bool = False) -> Finding:
+        return cls(Evidence.SUSPECTED, reason, advice, has_differed=has_differed)
 
     @classmethod
     def of_text(cls, text: str, evidence: Evidence = Evidence.CHANGED) -> Finding:

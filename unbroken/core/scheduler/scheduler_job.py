@@ -19,6 +19,8 @@ STOP_CAUSE_WAIT_S = 1.0
 """How long Slurm may take to name the cause. The last commit must not wait for a busy Slurm."""
 OVER_BUDGET, ON_REQUEST = "budget", "request"
 """The causes of a stop that come from the launcher, and not from Slurm."""
+BY_HAND = ("", ON_REQUEST)
+"""The causes of a person's stop. Ctrl-C and `kill` record none."""
 _STOP_CAUSES = {
     OVER_BUDGET: "the budget was spent",
     ON_REQUEST: "a person has stopped the job",

@@ -121,5 +121,8 @@ def warn_of(finding: Finding, lead: str = "") -> None:
 
 
 def log_finding(finding: Finding, rank: int = 0) -> None:
-    """Warn of a finding with which a resume goes on, unless it is a suspicion."""
-    warn_of(finding, f"{INEXACT_RESUME} on rank {rank}: " if rank else f"{INEXACT_RESUME}: ")
+    """Tell the user of a finding with which a resume goes on, unless nothing has shown it."""
+    where = f" on rank {rank}" if rank else ""
+    warn_of(finding, f"{INEXACT_RESUME}{where}: ")
+    if finding.has_differed:
+        logger.info(f"This resume is not verified{where}: {finding.reason}. {finding.advice}")

@@ -417,9 +417,9 @@ class HeldState:
         if lost := [path for path in lost if not self._variables.leaves(path)]:
             self.mismatch.append(messages.lost(lost))
         missing = [path for path in (*missing, *differing, *audited.doubtful) if path not in lost]
-        missing += self._differing_unsaved_values(selection.graph, rank_state or {})
-        if missing:
-            self.mismatch.append(messages.not_restored(missing))
+        unequal = self._differing_unsaved_values(selection.graph, rank_state or {})
+        if missing := missing + unequal:
+            self.mismatch.append(messages.not_restored(missing, has_differed=bool(unequal)))
 
     def _restore_flags(self, graph: HeldGraph) -> None:
         self._script_tensors.restore_flags(graph, self._record.requires_grad)
