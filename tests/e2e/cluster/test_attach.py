@@ -462,10 +462,7 @@ def test_under_slurm_a_signal_to_the_worker_alone_is_no_success(tmp_path, start)
     job.wait_until_held()
     os.kill(job.events()[-1][3], signal.SIGUSR1)
     job.release()
-    if start == "torchrun":  # the signal has reached a part of the command, which starts again
-        assert job.finish(0).steps() == list(range(1, 13))
-    else:
-        assert job.finish(128 + signal.SIGUSR1).outcome["committed"] == job.steps()[-1] < 12
+    assert job.finish(128 + signal.SIGUSR1).outcome["committed"] == job.steps()[-1] < 12
 
 
 PROBE = """
