@@ -50,14 +50,14 @@ class Finding(Struct, frozen=True):
         reason: A clause that names it, such as "`loader.table` could not be restored".
         advice: Sentences that tell the user what to do. They are not journalled.
         needs: The word of `if_changed` without which training may not go on, if any.
-        has_differed: Of a suspicion: a value was compared and is not equal, but may be unused.
+        is_seen: Of a suspicion: it follows from a differing value or a shortcut, and is printed.
     """
 
     evidence: Evidence
     reason: str
     advice: str = ""
     needs: Permission | None = None
-    has_differed: bool = False
+    is_seen: bool = False
 
     @classmethod
     def differed(
@@ -79,8 +79,8 @@ class Finding(Struct, frozen=True):
         return cls(Evidence.CHANGED, reason, advice)
 
     @classmethod
-    def suspected(cls, reason: str, advice: str = "", *, has_differed: bool = False) -> Finding:
-        return cls(Evidence.SUSPECTED, reason, advice, has_differed=has_differed)
+    def suspected(cls, reason: str, advice: str = "", *, is_seen: bool = False) -> Finding:
+        return cls(Evidence.SUSPECTED, reason, advice, is_seen=is_seen)
 
     @classmethod
     def of_text(cls, text: str, evidence: Evidence = Evidence.CHANGED) -> Finding:

@@ -208,7 +208,11 @@ class LoopResumer:
         self._require_loader_positions()
         findings = self._loop.state.findings
         if iterators := ", ".join(f"`{text}`" for text in self.resume.short_cuts):
-            findings.add(Finding.suspected(SHORT_CUT.format(iterators=iterators), SHORT_CUT_ADVICE))
+            findings.add(
+                Finding.suspected(
+                    SHORT_CUT.format(iterators=iterators), SHORT_CUT_ADVICE, is_seen=True
+                )
+            )
         saved = self._loop.rank_state
         optimizers = self._trained.optimizers.values()
         restore_value("the gradients", lambda: restore_gradients(optimizers, saved["gradients"]))

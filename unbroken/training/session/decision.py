@@ -124,5 +124,5 @@ def log_finding(finding: Finding, rank: int = 0) -> None:
     """Tell the user of a finding with which a resume goes on, unless nothing has shown it."""
     where = f" on rank {rank}" if rank else ""
     warn_of(finding, f"{INEXACT_RESUME}{where}: ")
-    if finding.has_differed:
+    if finding.is_seen:
         logger.info(f"This resume is not verified{where}: {finding.reason}. {finding.advice}")

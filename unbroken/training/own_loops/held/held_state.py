@@ -419,7 +419,7 @@ class HeldState:
         missing = [path for path in (*missing, *differing, *audited.doubtful) if path not in lost]
         unequal = self._differing_unsaved_values(selection.graph, rank_state or {})
         if missing := missing + unequal:
-            self.mismatch.append(messages.not_restored(missing, has_differed=bool(unequal)))
+            self.mismatch.append(messages.not_restored(missing, is_seen=bool(unequal)))
 
     def _restore_flags(self, graph: HeldGraph) -> None:
         self._script_tensors.restore_flags(graph, self._record.requires_grad)

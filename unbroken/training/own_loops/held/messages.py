@@ -65,12 +65,12 @@ def lost(paths: Iterable[str]) -> Finding:
     )
 
 
-def not_restored(paths: Iterable[str], *, has_differed: bool) -> Finding:
+def not_restored(paths: Iterable[str], *, is_seen: bool) -> Finding:
     """Return the finding about values that differ from the earlier process's, and may be unused."""
     return Finding.suspected(
         f"{_listed_objects(paths)} could not be given its earlier values",
         "If the training depends on it, seed it, or name it in UNBROKEN_VARIABLES.",
-        has_differed=has_differed,
+        is_seen=is_seen,
     )
 
 
