@@ -76,7 +76,16 @@ class _Opened(msgspec.Struct):
 
 
 class ChangedFiles:
-    """The list in `folder`, which all trials share. Only a trial's tracer adds changes to it."""
+    """The list in `folder`, which all trials share. Only a trial's tracer adds changes to it.
+
+    Each changed path has some of these files there, named after a hash of the path:
+
+        .change     its `Change`
+        .log        its status before a trial first appended to it
+        .rows       the bytes that the trials have appended
+        .update     its status before a trial first opened it to write in place
+        .compared   an empty file, which stands for `Change.is_compared`
+    """
 
     def __init__(self, folder: str) -> None:
         self._folder = Path(folder)

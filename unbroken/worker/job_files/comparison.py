@@ -73,10 +73,10 @@ class Comparison:
         Raises OSError if the old version could not be moved out of the backup, which must then
         stay.
         """
-        is_ours = kept.path in self.open_files
+        is_open = kept.path in self.open_files
         if (
             self.is_job_running
-            and not is_ours
+            and not is_open
             and (os.path.lexists(kept.path) or has_successor(kept))
         ):
             return
@@ -91,7 +91,7 @@ class Comparison:
         repair = repair_for(
             kept,
             change,
-            is_open=is_ours and not self._can_refill(kept),
+            is_open=is_open and not self._can_refill(kept),
             is_repeat=self.is_repeat,
             is_same_code=self.is_same_code and not (kept.is_input and self.may_convert_twice),
         )

@@ -59,6 +59,7 @@ MAX_LOCK_BYTES = 4096
 """A lock holds at most a pid or a host's name. Anything larger is data, such as `uv.lock`."""
 
 MAX_LISTED = 64
+"""A process lists no more paths than this, or twice as many if the others are surely locks."""
 FILLED_WITHIN_NS = 2 * 10**9
 """A holder writes its pid into a new lock within this time, and then leaves the lock alone."""
 

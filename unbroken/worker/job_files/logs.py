@@ -54,7 +54,7 @@ class Length(Struct, frozen=True, array_like=True):
     Attributes:
         inode: Tells the file from one that has the same path on another node.
         is_open: The script had the file open at the snapshot.
-        has_other_writer: Another process may write while this rank cuts, so it must not.
+        has_other_writer: The log must not be cut. This version reads it, but never sets it.
         num_ranks: How many ranks have measured this file.
     """
 
@@ -92,7 +92,7 @@ class _Log:
         return any("w" in file.mode and not file.closed for file in list(self.files))
 
     def flush(self) -> list[int]:
-        """Write the buffers of all logs."""
+        """Flush this log's open file objects, and return the offset of each."""
         positions = []
         for file in list(self.files):
             # It is closed, or the script will meet this error itself.
@@ -336,6 +336,8 @@ class Logs:
             length = lengths.get(path)
             # Bytes below `floor` may be another writer's. The repeated rows begin at `start`.
             floor = 0 if path in self._to_write_anew else self.tallies.own_from(path, found.st_size)
+            # `size` becomes the length to cut to. Repeated rows that cannot be cut stay, and
+            # `tallies.expect` then keeps them from being written twice.
             size = before_set_up = self._size_without_set_up(path, found.st_size, floor)
             later = [entry.offset for entry in self._earlier[path] if entry.section > section]
             if length is not None and length.is_open and not repeats_steps:

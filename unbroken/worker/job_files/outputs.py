@@ -122,6 +122,7 @@ class Outputs:
         self.hidden.discard(path)
         if (path, section) in self._recorded or len(self._recorded) >= MAX_OUTPUTS:
             return
+        # A folder that this training has created stands for all that is written below it.
         if is_training(section) and any(
             (parent, section) in self._recorded for parent in parents(path)
         ):
@@ -207,7 +208,7 @@ class Outputs:
         )
 
     def is_from(self, path: str, section: int) -> bool:
-        """Return True if an earlier start has written this path, or a folder above it, there."""
+        """Return True if an earlier start wrote this path, or a folder above, in `section`."""
         return any((one, section) in self._earlier_writes for one in (path, *parents(path)))
 
     def rewritten_by_training(self) -> set[str]:

@@ -469,7 +469,7 @@ class JobFiles:
         Each fold's set-up may write `split.json`, which its evaluation reads. The newest version
         comes back only at the last training that has begun.
         """
-        training = self.record.section | 1
+        training = self.record.section | 1  # the present or next training: those sections are odd
         is_passed = training < self._last_section
         return is_passed and os.path.lexists(path) and not self.outputs.is_from(path, training)
 

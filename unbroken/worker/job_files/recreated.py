@@ -35,6 +35,7 @@ class Recreated:
         self._began_s = history.began_s
         self._created: set[str] = set()
         self._due: dict[str, list[object]] = {}
+        """The paths to remove, each with its status at `begin_training`."""
 
     def created(self, path: str) -> None:
         """Note that the job has written a path which was not on the disk."""

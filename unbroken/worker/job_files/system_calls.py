@@ -43,6 +43,9 @@ _CALLS = {
     "execve": (59, 221, "program"),
 }
 
+"""For each traced call: its number on x86-64 and on ARM64, and the *roles* of its arguments."""
+
+# Constants of ptrace, of prctl, and of seccomp's BPF programs.
 _CONTINUE, _GET_REGISTERS, _LISTEN = 7, 0x4204, 0x4208
 _FOLLOW_ALL, _KILL_ON_EXIT = 0x9F, 0x100000  # the standby's options, and TRACESECCOMP
 _SET_OPTIONS, _EVENT_SECCOMP = 0x4200, 7
@@ -92,8 +95,10 @@ class Tracer:
         self._listener = listener
         self._may_filter = may_filter
         self._resume = tracer.SYSCALL
+        """The ptrace request that lets a thread go on. Without a filter, it stops at each call."""
         self._keeper = ThreadPoolExecutor(1)  # the other processes go on during a long copy
         self._held: dict[int, Future[int | None]] = {}
+        """The threads that stay stopped until the listener has prepared for their call."""
         self._error: BaseException | None = None
 
     def run(self, command: list[str]) -> int:
@@ -236,7 +241,11 @@ def _is_privileged(program: str) -> bool:
 
 
 def _install_filter(calls: dict[int, list[str]]) -> None:
-    """Have only these calls stop for the tracer, if the system allows it."""
+    """Have only these calls stop for the tracer, if the system allows it.
+
+    A call with flags, such as `open`, stops only if they ask for writing. The filter's input has
+    the call's number at offset 0, and its arguments of 8 bytes each from offset 16.
+    """
     program = [(_LOAD, 0, 0, 0)]
     for number, roles in calls.items():
         verdict = [(_RETURN, 0, 0, _HOLD)]

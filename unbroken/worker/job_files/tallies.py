@@ -43,7 +43,7 @@ class Tally(Struct, array_like=True):
     """One rank's writes to one log. It is stored: see docs/format.md.
 
     Attributes:
-        base: The file's size when the count began.
+        base, num_bytes: The file's size when the count began, and the bytes written since.
         floor: Bytes below this offset are never cut.
         end: Where the last write ended.
         spans: The start and the end of the newest ranges that the rank has written.

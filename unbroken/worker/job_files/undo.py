@@ -4,8 +4,9 @@ A job that is killed in step 95 may resume from step 90. Steps 91 to 95 are its 
 step 92 has created `out/step-92`, its `os.mkdir` would fail the second time.
 
 So before a step changes a path for the first time after a snapshot, the launch record gets that
-path's state. A path that changes all the time is *carried* instead: each snapshot has its state. A
-restart then goes back, on the disk and so also for native code:
+path's state, as a `Before` entry. A path that changes all the time would need an entry after every
+snapshot. It is *carried* instead: each snapshot has its state. A restart then goes back, on the
+disk and so also for native code:
 
     the lost steps have        the repeated steps find
     created a file             nothing. The file is kept aside until they write it again.
@@ -16,6 +17,9 @@ restart then goes back, on the disk and so also for native code:
 A healthy job keeps no version of a removed file, so a dangling link *stands in* for it. What the
 repeated steps leave alone, such as a checkpoint that was due by the clock, is put back after them.
 Text logs are cut instead, by `logs.py`.
+
+A *section* says which training an entry belongs to: 1 for the script's first, 3 for its second, and
+so on. An *interval* is the time from one snapshot to the next.
 """
 
 from __future__ import annotations
@@ -58,8 +62,8 @@ MAX_READS = 4096
 MAX_CARRIED = 16
 CARRIED_AFTER = 3
 CARRIED_FOR = 100
-"""A path is carried once it has changed before `CARRIED_AFTER` snapshots, until it has stayed the
-same for `CARRIED_FOR`.
+"""A path that the job has created is carried once it has changed in `CARRIED_AFTER` intervals,
+which need not follow each other. That ends when it has not changed for `CARRIED_FOR` intervals.
 """
 
 ROUNDING_NS = 10_000_000
@@ -119,18 +123,22 @@ class Undo:
         self.has_earlier = next(history.entries(Before), None) is not None
         self.reads: set[str] = set()
         self._was_read: set[str] = set()
+        """The job's own paths that were in `reads` at a change. Unlike `reads`, it only grows."""
         self._num_entries = 0
         self._changed: set[str] = set()
         """The paths that have changed since the last snapshot."""
         self._num_changes: Counter[str] = Counter()
+        """For each path, the number of intervals in which it has changed."""
         self._carried: dict[str, int] = {}
-        """For each path in the snapshots, how many have passed since its last change."""
+        """The carried paths, each with the number of intervals since its last change."""
         self._saved: set[str] = set()
+        """The digests of the contents that the last snapshot holds."""
         self._rewritten: set[str] = set()
-        """The changed paths whose present content is newer than the last snapshot."""
+        """Like `_changed`, but without a path to which an older content was only renamed."""
         self.unavailable: dict[str, FileState] = {}
         self.removed_folders: set[str] = set()
         self._displaced: Displaced | None = None
+        """The files that `undo` has moved aside. None unless steps are being repeated."""
         self._pending: dict[str, FileState | None] = {}
         """The undone paths that no repeated step has changed yet, with their wanted states."""
         self._last_lost_step = 0
@@ -151,6 +159,8 @@ class Undo:
             was_rewritten, unavailable = old in self._rewritten, self.unavailable.get(old)
             for one in filter(None, (old, new)):
                 entries += self._note(one, section, step)
+            # A rename gives the new name what was true of the old one: that its content is still
+            # the snapshot's, or that it is only a stand-in.
             if new and not was_rewritten:
                 self._rewritten.discard(new)
             if new and unavailable is not None and self._displaced is not None:
@@ -160,7 +170,11 @@ class Undo:
             self._storage.add(*entries)
 
     def _note(self, path: str, section: int, step: int) -> list[Before]:
-        """Return the entry for a path that is about to change, unless the record has its state."""
+        """Return the entry for a path that is about to change, unless the record has its state.
+
+        An entry is needed for the first change in an interval, unless the path is carried. It is
+        also needed if a content that the job reads is about to be lost, and no snapshot holds it.
+        """
         if self._displaced is not None:
             self._displaced.before_change(path)
             self._pending.pop(path, None)
@@ -270,6 +284,11 @@ class Undo:
 
         They are not undone. A script that sends a mail once, or fails once on purpose, would
         otherwise do it again.
+
+        A flag is a new file of at most `MAX_FLAG_BYTES`, or a new empty folder. In a folder that
+        the job has created, only a file with a name such as `mail_sent` counts. Elsewhere any name
+        does, except a checkpoint's. What lies in a folder of the lost steps, or is a renamed
+        output, is never a flag.
         """
         before = {entry.path: entry.state for entry in reversed(entries)}
         new = {path for path, state in before.items() if state is None}
@@ -297,7 +316,9 @@ class Undo:
             last_step: The newest step that the journal has.
             store: The folder for what the lost steps have written.
         """
-        Displaced(store).put_back()  # the set-up may have expected another run
+        # An earlier start may have died with files in the store. `JobFiles.before_set_up` has put
+        # them back only for the run that it expected, and the script may have opened another.
+        Displaced(store).put_back()
         changes = [(entry.path, entry.state) for entry in lost]
         wanted = states_at_snapshot(saved.states, changes)
         for folder in [path for path, state in wanted.items() if state is None]:

@@ -8,8 +8,9 @@ host puts the previous versions back, and moves the new files aside until it has
 The node may be lost with that list. So a set-up's files are listed in the run folder too, for the
 process that takes this rank on another host.
 
-A cache may also be a folder. The files in a new folder therefore stay on the list of a training
-program's first set-up, until that reads one of them, goes on to write elsewhere or opens its run.
+A cache may also be a folder, such as `tokens/` with one file for each shard. In a folder that the
+first set-up has created, even a closed file therefore stays on the list. The folder counts as
+complete once the set-up reads one of its files, goes on to write elsewhere, or opens its run.
 
 The *set-up* is the script's code before a training, which each restart runs again.
 A *start* is one execution of the script from its first line.

@@ -133,8 +133,8 @@ class VersionStore:
 
     Args:
         folder: The store. An existing index is read.
-        is_lasting: The store exists while the job is healthy, so it holds little space and makes no
-            link.
+        is_lasting: The store exists while the job is healthy. So it takes little space, and makes
+            no hard link, which would keep the space of a file that the job deletes.
 
     Attributes:
         files: The versions, by the job's path.
@@ -198,6 +198,10 @@ class VersionStore:
 
     def add(self, files: Iterable[Kept], only_linked: Iterable[str] = ()) -> list[Kept]:
         """Keep these files, and return the entries of any that could not be kept.
+
+        A small file or a stream is copied while there is room, because a write in place would
+        change a hard link too. Any other file gets a reflink, a hard link or a copy, whichever
+        works first. A lasting store only copies small files, and leaves the others out.
 
         Args:
             files: Their entries, from `describe`.
