@@ -1,4 +1,8 @@
-"""`unbroken certify`: prove that a run was unbroken."""
+"""`unbroken certify`: prove that a run was unbroken, and print the `Certificate`.
+
+A run is *certified* if no check has found a problem. Its *grade* says how much that proves, and
+`ANSWERS` has the meaning of each. Each resume also has a *verdict* of its own.
+"""
 
 from __future__ import annotations
 
@@ -190,7 +194,7 @@ def _print_departures(certificate: Certificate) -> None:
 
 
 def _print_limits(certificate: Certificate, *, details: bool) -> None:
-    """They explain a lower grade, and are only details beside a success."""
+    """Print what limits the grade. For the two best grades, that needs `details`."""
     is_success = certificate.certified and certificate.grade in ("sequence", "exact")
     if details or not is_success:
         for difference in certificate.differences:

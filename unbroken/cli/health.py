@@ -267,6 +267,7 @@ def evaluate(
 def _threshold(
     alarm_cost: str | None, failure_cost: str | None, inputs: dict[str, float], run: str | None
 ) -> float:
+    """Return the risk from which an alarm pays: with costs of 2 min and 10 min, that is 20 %."""
     from unbroken.planner.policies import alarm_costs_s
 
     alarm_s, failure_s = (

@@ -1,4 +1,9 @@
-"""Send a request to the job of a run folder, and wait until it has had its effect."""
+"""Send a request to the job of a run folder, and wait until it has had its effect.
+
+For example, `unbroken save` writes a request into the folder, where the launcher polls for it and
+answers by changing its state. The command writes the request again at each poll, and returns once
+the commit log has a new checkpoint. If no answer comes and no lease shows a writer, no job runs.
+"""
 
 from __future__ import annotations
 
@@ -125,7 +130,7 @@ class RunningJob:
         return max((commit.step for commit in self._commits()), default=None)
 
     def _deliver(self, kind: Kind, is_done: Callable[[], bool]) -> bool:
-        """Keep a request before the launcher until it `is_done`. False if the job has gone."""
+        """Repeat a request until `is_done` returns True. Returns False if the job has gone."""
         now, poll_s = self._clock.monotonic, poll_interval_s(self.root)
         sender = SystemNonces().nonce()
         heard_s, sent_s, request = now(), -math.inf, None

@@ -20,10 +20,11 @@ from unbroken.web.overview import Overview, overview_of
 from unbroken.web.watcher import Options
 
 STATUS_READING_S = 2.5
-"""`status` reads whole journals, which only the lost time needs, in what the runs' states leave of
-this time.
+"""`status` aims to answer within this time. It first reads the state of each run. In the rest of
+the time, it reads as many whole journals as it can, which only the lost time needs.
 """
 MIN_HISTORY_SHARE = 0.2
+"""The journals get this share of that time, even if the states have used all of it."""
 STEPS_PER_S = 70_000
 """About how fast a journal is read."""
 STATUS_NODES = 10

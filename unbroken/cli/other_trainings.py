@@ -2,6 +2,9 @@
 
 An attached command gets them for the further trainings of a sweep. It also gets one when a finished
 shell script is started again with an edited training.
+
+Each such run has a *note* (`RunNote`) with its number, its command and the time of its launch.
+Numbers may be missing, so a search goes on for `MAX_GAP` numbers after the last run that it finds.
 """
 
 from __future__ import annotations

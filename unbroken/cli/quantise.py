@@ -80,7 +80,7 @@ def _print(made: Quantisation) -> None:
         (one.step, one, fate, "" if one.loss is None else in_words(one.loss))
         for one in made.quantised
     ]
-    # Alike in what is shown.
+    # These entries have another type, but the same fields for the table.
     rows += [(one.step, one, "unchanged", "; ".join(one.reasons)) for one in made.stays]  # type: ignore[misc]
     for step, one, what, why in sorted(rows, key=lambda row: row[0]):
         table.add_row(str(step), str(one.generation), size(one.size_bytes), what, why)

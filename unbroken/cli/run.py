@@ -92,8 +92,8 @@ def _run(args: list[str] | None, keyboard: Keyboard) -> None:
             say_on_own_line(line)
     if outcome.unprotected is not None:
         say_on_own_line(f"WARNING: {outcome.unprotected}")
-    # Nothing here waits for a destructor, and to take torch apart object by object costs a second
-    # of the grace.
+    # Spare the exit its collection of torch's objects, which would take a second of a stop's grace
+    # period. Nothing here needs a destructor.
     gc.freeze()
     raise typer.Exit(outcome.exit_code)
 

@@ -22,7 +22,10 @@ MOMENTS = {
 """The failpoints at which the demo kills a worker."""
 
 BEFORE_UPDATE = "step.forward"
-"""An attached loop's other failpoints come once DDP has let the other ranks begin their update."""
+"""The failpoint (a named place for a fault) at which no rank can have begun the step's update.
+
+At an attached loop's other failpoints, DDP has already let the other ranks go on.
+"""
 
 
 class Plan(Struct, frozen=True, kw_only=True):

@@ -1,5 +1,8 @@
 """Read the demo's measurements from its run folder: loss curves, the phases of each recovery and
 the cost of each fault.
+
+A `Struck` is the record of one injected fault. The `Ledger` charges the run's lost time to its
+*incidents*, which are the interruptions that the journal shows.
 """
 
 from __future__ import annotations
@@ -25,7 +28,16 @@ from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository
 
 PHASES = ("detect", "respawn", "rendezvous", "rollback", "align", "compensate", "first_step")
-"""The phases of a recovery, in order. Each ends where the next begins."""
+"""The phases of a recovery, in order. The first begins at the kill, and each lasts until:
+
+    detect       the launcher has seen the death
+    respawn      the new workers have run the script's set-up
+    rendezvous   they are connected to each other and to their agents
+    rollback     the state is loaded and verified
+    align        the loop is ready for its first step
+    compensate   the lost steps before the interrupted one have been computed again
+    first_step   the interrupted step is applied
+"""
 
 NODE, POWER = "node", "power"
 """The values of `Struck.at` for the loss of one node, and of all."""
@@ -42,8 +54,10 @@ class Curve(Struct, frozen=True, kw_only=True):
 
 
 class Account(Struct, kw_only=True):
-    """One generation's starting point, events and step times (in monotonic seconds), from its
-    journal.
+    """What one generation's journal says.
+
+    The generation has resumed from `base_step` in `source`, such as "memory". `applied` has the
+    monotonic time at which each step ended.
     """
 
     world_size: int
@@ -202,7 +216,7 @@ def recovery_from(
         step = max(struck.step, account.base_step + 1)
         moments = _moments(account, step, noticed_s)
         if all(name in moments for name in PHASES):
-            # An empty phase may seem negative.
+            # A phase with nothing to do may have an end before its beginning. It gets 0 s.
             times = list(accumulate([struck.time_s, *(moments[name] for name in PHASES)], max))
             return Recovery(
                 at=struck.at,

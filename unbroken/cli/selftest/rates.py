@@ -1,6 +1,7 @@
 """Measure the rates of a device and its host on which the time of a snapshot depends.
 
 `bench.overhead.reference_jobs --rates` takes them in place of its assumed ones.
+The *ring* is the set of pinned buffers through which a snapshot copies a device's tensors.
 """
 
 from __future__ import annotations
