@@ -44,7 +44,10 @@ class Axis:
         return (np.asarray(values, np.float64) - self.low) / (self.high - self.low)
 
     def ticks(self, most: int, *, whole: bool = False) -> dict[float, str]:
-        """Return the labels of round values, by position."""
+        """Return the labels of round values, by position from 0 to 1.
+
+        They divide the axis into at most `most` parts. With `whole`, they are whole numbers.
+        """
         power = 10.0 ** math.floor(math.log10((self.high - self.low) / most))
         gap = max(
             whole,
@@ -183,6 +186,7 @@ def timeline_chart(ledger: Ledger) -> Html:
     for name, top in reversed(list(zip(COLUMNS, tops / np.maximum(tops[-1], 1e-12), strict=True))):
         if any(ledger.timeline[name]):
             heights = np.round(np.concatenate([[0], np.repeat(top, 2), [0]]), 3)
+            # A point between two of the same height adds nothing to the outline.
             is_corner = np.concatenate([[True], heights[:-2] != heights[2:], [True]])
             shapes.append(
                 tag(

@@ -61,8 +61,9 @@ class Series:
             self._pending = array("d")
 
     def thin(self, exact: int) -> None:
-        """Keep about half of the old points, or fewer: the minimum, the median and the maximum of
-        each stretch of steps.
+        """Drop about half of the points or more, but none of the newest `exact` ones.
+
+        Of each stretch of steps, the minimum, the median and the maximum stay.
         """
         old, recent = self.points[:-exact], self.points[-exact:]
         if len(old):

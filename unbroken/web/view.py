@@ -76,7 +76,8 @@ class History(Struct, frozen=True, kw_only=True):
 class Exposure(Struct, frozen=True):
     """What the loss of a node would cost.
 
-    `seconds` is the time of the repeated `steps` plus the run's mean outage so far.
+    The job would resume from `tier`, or from its start if that is None. `seconds` is the time of
+    the repeated `steps` plus the run's mean outage so far.
     """
 
     tier: str | None
@@ -113,7 +114,7 @@ class View(Struct, frozen=True, kw_only=True):
         stepped_s: The Unix time of the last completed step. Unlike `last_step_s`, a restart does
             not change it.
         telemetry: The directories that may hold the nodes' telemetry.
-        peer_clock: The positions of the snapshots in the memory of other nodes.
+        peer_clock: For each range of ranks, the step of its snapshot in another node's memory.
         problems: The journal's events about checkpoints that failed or are damaged, unless a later
             success superseded them.
     """

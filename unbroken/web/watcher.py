@@ -1,6 +1,8 @@
 """Follow a run folder, and keep a `View` of it up to date for `status`, `report` and the dashboard.
 
-Each journal line is read once, and nothing is written.
+Each journal line is read once, and nothing is written. The *status* needs only the ends of the
+newest journal, and is quick to read. The *history* (`view.History`) needs all journals: it has the
+metrics, and the *ledger* of how the run's time was spent.
 """
 
 from __future__ import annotations
@@ -204,9 +206,12 @@ class _Run:
         )
         self._history: History | None = None
         self._has_news = False
+        """The journals have lines that `_history` lacks."""
         self._due_s = -math.inf
         self._phase: tuple[object, ...] = ()
+        """If this changes, as at a failure, the history is rebuilt without waiting for `_due_s`."""
         self._progress: tuple[int | None, int, float] = None, -1, 0.0
+        """The last generation and step that were seen, and the Unix time of that progress."""
 
     def is_at(self, folder: str, lineage: str) -> bool:
         """Return False if the run has moved to another branch, or its folder was replaced."""
@@ -281,7 +286,8 @@ class _Run:
     ) -> float:
         """Date the last progress by when it was first seen, which needs no common clock.
 
-        The journal dates what came before that.
+        Progress from before the first look, or of a job that has ended, gets its time from the
+        journal, or else from the lease.
         """
         if (status.generation, status.step) != self._progress[:2]:
             is_past = self._progress[1] < 0 or not status.is_live
