@@ -1,4 +1,7 @@
-"""What we know of the caches of Inductor and Triton."""
+"""Read and fill the caches of Inductor and Triton, so that another host need not compile again.
+
+This module has all that depends on their private names and on the layout of their folders.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ def put_triton_files(files: Mapping[str, bytes], old_folder: str) -> None:
     # Inductor moves Triton's cache into its own at its first kernel.
     is_in_inductors = bool(files) and Path(old_folder).is_relative_to(inductor_folder())
     folder = old_folder if is_in_inductors else _triton_folder()
-    for name in sorted(files, key=lambda name: _GROUP_PREFIX in name):
+    for name in sorted(files, key=lambda name: _GROUP_PREFIX in name):  # the group files go last
         path = Path(folder, *Path(name).parts[-2:])
         if not path.exists() and ".." not in path.parts:
             data = files[name]

@@ -14,6 +14,10 @@ from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 
 _CUSTOM = "_unbroken_reduce_scatter"
+"""Before torch 2.9, this attribute *marks* a parameter, and holds its custom reduce-scatter.
+
+The wrapper of `foreach_reduce` finds it there, and uses it for the duration of that call.
+"""
 
 
 def sum_gradients(module: Any, group: Any, reduce_scatter: Any) -> Callable[[], None]:

@@ -4,6 +4,10 @@ versions.
 These versions train in one method, `_inner_training_loop`. It is compiled again from its source, so
 that each version keeps its own arithmetic, and tracebacks keep their lines. Its loop over epochs
 stays as it is, and runs unless the Trainer has the attribute `HOOK`.
+
+With that attribute, the hook runs the epochs instead. For that, the loop's body is *split* at its
+call of `on_epoch_begin` into two inner functions, `_begin_epoch` and `_rest_of_epoch`. The second
+can start in the middle of an epoch, at any *group*: the batches that accumulate into one update.
 """
 
 from __future__ import annotations
@@ -51,8 +55,8 @@ elif epochs_trained < num_train_epochs:
 """
 """Replaces the loop over epochs.
 
-The two functions get its body before and after `on_epoch_begin`, and the loop itself replaces
-`pass`.
+`_epochs` completes this template. It appends the two halves of the loop's body to the two
+functions, and puts the original loop in place of `pass`.
 """
 
 # The Trainer's own resume counts an epoch's batches from 0 again, and so ends other updates than an
@@ -127,8 +131,9 @@ def _epochs(loop: ast.For, outer: set[str]) -> list[ast.stmt]:
     body.insert(body.index(groups), _code(_POSITION, groups)[0])
     begin, rest, *others = statements = _code(_EPOCHS, loop)
     begin.body += body[:hook]
+    # Extend the `nonlocal` statement, so that the method still sees what an epoch assigns.
     rest.body[0].names += sorted((_assigned(body[hook + 1 :]) & outer) - _assigned(rest.body))
-    rest.body += body[hook + 1 : -1]
+    rest.body += body[hook + 1 : -1]  # without the last statement, whose `break` needs the loop
     others[-1].body = [loop]
     return statements
 

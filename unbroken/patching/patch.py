@@ -28,6 +28,7 @@ _applied: dict[Patch, None] = {}
 """An ordered set."""
 
 _left_out: set[Declaration] = set()
+"""The rows that `leave_out` has turned off."""
 _rows: dict[CodeType, Declaration] = {}
 """The row of each function that a patch has installed."""
 _replaced: set[CodeType] = set()
@@ -208,6 +209,7 @@ def is_replaced(code: CodeType) -> bool:
 
 
 def _record_codes(declaration: Declaration, replacement: Any, original: Any) -> None:
+    """Remember both functions, so that `row_of` and `is_replaced` know them in a traceback."""
     theirs = _codes_of(original)
     own = [code for code in _codes_of(replacement) if code.co_filename.startswith(_PACKAGE)]
     # The last one is the hook itself. Those before it are decorators that many rows share.
