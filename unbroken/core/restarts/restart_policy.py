@@ -11,7 +11,11 @@ It asks these questions in order:
 6. Does the same error keep recurring? Then skip its step, or stop.
 7. Is `max_restarts` used up? Then stop. Otherwise restart.
 
-A *streak* is a series of failures without progress between them.
+A *streak* is a series of failures without progress between them. The *budget* is `max_restarts`.
+
+Questions 1 and 4 are answered by an *experiment*: a restart that changes one thing, to see whether
+the failure ends. The first leaves out `Failure.suspect`, the feature of unbroken that may have
+raised the error. The other runs the failing rank on another device or node.
 """
 
 from __future__ import annotations
@@ -41,8 +45,8 @@ RELEASE_S = 300.0
 MAX_PAUSE_S = 60.0
 MIN_DEVICE_PAUSE_S = 5.0
 PAUSE_SHARE = 0.25
-"""Each pause is this share of the outage so far, which is then the most that the job loses after
-the outage's end.
+"""After 100 s of an outage, the next pause is 25 s. If the outage ends just as a pause begins, the
+job has thus waited only a quarter longer than it had to.
 """
 
 
@@ -68,10 +72,9 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 class Outage(Struct, frozen=True):
-    """The progress of a wait for an outage to end.
+    """The state of a wait for an outage to end: it has lasted `lasted_s`, and may last `limit_s`.
 
-    An outage has lasted for `lasted_s` of at most `limit_s`. The next attempt starts after
-    `pause_s`.
+    The next attempt starts after `pause_s`.
     """
 
     lasted_s: float
@@ -156,8 +159,11 @@ def _decide(now_s: float, history: Sequence[Failure], options: Options, room: Ro
 
     used, _ = _spent(history, room.moves)
     may_exchange = used <= options.max_restarts
-    # An error of ours has its own experiment, and two at once would prove nothing.
+    # No rank moves while a feature of unbroken is the suspect. If a restart changed both, its
+    # success would not show which one was the cause.
     found = Finding() if last.suspect else investigate(history, room, may_exchange=may_exchange)
+    # A move that takes a part out of the job is made even with a spent budget, because the failures
+    # on that part then no longer count (`_spent`). Only `max_restarts=0` forbids every move.
     if found.move is not None and options.max_restarts:
         reason = f"{what}; {found.move.outcome}"
         return Verdict("restart", reason, found.move, found.undone, found.culprit)
@@ -229,18 +235,19 @@ def _wait_for_devices(history: Sequence[Failure]) -> Verdict | None:
 def _lacks_of_held_memory(streak: Sequence[Failure]) -> dict[int, float]:
     """Find the restarts that have run out of device memory where the job had got further before.
 
-    The memory was probably still held by the stopped workers. Returns, by the `id` of each such
-    failure, the time since the failure that stopped those workers.
+    For example, a job fails in step 90, and its restart cannot even build the model. The memory
+    was probably still held by the stopped workers. Returns, by the `id` of each such failure, the
+    time since the failure that stopped those workers.
     """
     found = {}
     cause = streak[0]
     for failure in streak[1:]:
         if cause.kind == "device_memory":
-            has_fitted = cause.step is not None and failure.step is None
+            had_fitted = cause.step is not None and failure.step is None
         else:
-            has_fitted = cause.step is not None or cause.is_from_outside
+            had_fitted = cause.step is not None or cause.is_from_outside
         lacked_s = failure.at_s - cause.at_s
-        if failure.kind == "device_memory" and has_fitted and lacked_s < RELEASE_S:
+        if failure.kind == "device_memory" and had_fitted and lacked_s < RELEASE_S:
             found[id(failure)] = lacked_s
         else:
             cause = failure
@@ -250,7 +257,7 @@ def _lacks_of_held_memory(streak: Sequence[Failure]) -> dict[int, float]:
 def _wait(history: Sequence[Failure], options: Options) -> Verdict | None:
     """Wait out an outage with growing pauses.
 
-    The first retry is immediate, because most last only a moment.
+    The first retry is immediate, because most outages last only a moment.
     """
     last, outage = history[-1], _outage(streaks(history)[-1])
     if not options.outage_s or not outage or outage[-1] is not last:
@@ -372,7 +379,7 @@ def _on_places(failures: Sequence[Failure]) -> str:
 
 
 def _is_hopeless(failure: Failure, options: Options) -> bool:
-    """Return True for a programming error, unless the user set an explicit restart budget."""
+    """Return True for a programming error of the script's, unless the user has set a budget."""
     return failure.is_mistake and failure.suspect is None and options.same_start is not None
 
 
