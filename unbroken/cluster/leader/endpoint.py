@@ -1,4 +1,13 @@
-"""Turn torchrun's rendezvous flags, such as `--nnodes` and `--rdzv-conf`, into an `Endpoint`."""
+"""Turn torchrun's rendezvous flags, such as `--nnodes` and `--rdzv-conf`, into an `Endpoint`.
+
+`--rdzv-conf on_signal` answers two questions about a launcher that gets the stop signal n:
+
+    on_signal    who stops (`leaves_on_signal`)            exit code (`reports_unfinished`)
+    leave        only this node                            128 + n
+    stop         the whole job                             0
+    not given    this node if the job has spares or        128 + n
+                 several pods, and otherwise the whole job
+"""
 
 from __future__ import annotations
 
@@ -67,7 +76,9 @@ class Endpoint:
     def node_name(self, index: int | None) -> str:
         """Return this node's name.
 
-        Only launchers that share a host need their index for it, unless the job has spares.
+        That is `given_name`, or else the host's name. Launchers that meet on loopback share a host,
+        so each adds its index, as in `host-1`. A job with spares uses the pid instead, because a
+        spare has no index.
         """
         label = os.getpid() if self.rules.has_spares else index
         return node_name(
@@ -146,6 +157,8 @@ def endpoint_of(
         "node_timeout_s": f"{timeouts.node_s:g}",
     }
     same[TLS_VARIABLE] = "set" if environment(TLS_VARIABLE) else "unset"
+    # With `check_args`, they must also run the same program. It is on by default, unless the
+    # environment has UNBROKEN_SEVERAL_NODES=1.
     if conf.get_as_bool("check_args", environment("UNBROKEN_SEVERAL_NODES") != "1"):
         same |= {"script": os.path.basename(program[0]), "torch version": str(torch.__version__)}
         same |= {
@@ -214,9 +227,9 @@ def _node(config: LaunchConfig) -> NodeState:
 
 
 def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:
-    """Return True if a signalled launcher leaves the job unfinished, with exit code 128 + n.
+    """Return True if a signalled launcher leaves the job, instead of stopping it on all nodes.
 
-    Raises ValueError for a bad `on_signal`.
+    `default` is the answer if `on_signal` is not given. Raises ValueError for a bad value.
     """
     on_signal: str = config.rdzv_configs.get("on_signal", "leave" if default else "stop")
     if on_signal not in ("leave", "stop"):
@@ -228,9 +241,9 @@ def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:
 
 
 def reports_unfinished(config: LaunchConfig) -> bool:
-    """Return True if a stopped job exits with 128 + n, so that nothing takes it for complete.
+    """Return True if a job that signal n has stopped exits with 128 + n instead of 0.
 
-    Only a given `on_signal=stop` asks for 0.
+    Nothing then takes the job for complete. Only an explicit `on_signal=stop` gives False.
     """
     return bool(config.rdzv_configs.get("on_signal") != "stop")
 
