@@ -13,6 +13,14 @@ No checkpoint is deleted between `begin` and `opened`, because the start may sti
   has room (`store/commits/history.py`).
 - `copy_to` is a second place for the checkpoints. An *archived* milestone may be only there.
 - A *note* is a sentence for the user, which the plan carries to rank 0.
+- The *ballast* is a small file that reserves disk space. It is dropped before a deletion, whose log
+  entry must fit even on a full disk (`disk_space.py`).
+
+Three different things are *taken over*:
+
+    the lease     from another writer: `take_lease`, `take_over`, `is_taken_over`
+    the journal   from a lost coordinator, by the follower that stands in: `take_over_journal`
+    `copy_to`     from the run folder that has written it so far: `completes_takeover`
 """
 
 from __future__ import annotations
@@ -86,11 +94,12 @@ def quantisation_notes(choice: Choice, state: LogState | None, at_most: int | No
     """Return a note if the run resumes from a quantised checkpoint, or skips a newer one because it
     is quantised.
     """
-    loss = (
+    # `Loss` is the error that the quantisation has made.
+    error = (
         choice.commit.loss if choice.commit is not None and not is_exact(choice.commit) else UNSET
     )
-    if isinstance(loss, Loss):
-        return [f"step {choice.step} is quantised: {in_words(loss)}; what follows is not exact"]
+    if isinstance(error, Loss):
+        return [f"step {choice.step} is quantised: {in_words(error)}; what follows is not exact"]
     commits = () if state is None else visible(state, lossy=True)
     newer = [c for c in commits if choice.step < c.step and (at_most is None or c.step <= at_most)]
     return [text] if (text := not_used(newer)) else []
@@ -130,7 +139,9 @@ class RunFolder:
         self._start: _Start | None = None
         self._live_journal: LiveJournal | None = None
         self._notes: list[str] = []
+        """The notes of the start in progress. Each of its plans has them."""
         self._news: list[str] = []
+        """The notes that have come up between two starts. The next `begin` makes them `_notes`."""
         self._lacking = ""
         self.rules = Rules()
         self.events_of_followers: Callable[[int], list[EventRecord]] = lambda generation: []
@@ -144,8 +155,9 @@ class RunFolder:
         """
         self.is_after_outage = False
         self.is_untried = False
-        """The first attempt of a launch is opening the run."""
+        """True while a launch's first attempt opens the run: the folder is not known to work."""
         self._turn = threading.Lock()
+        """Guards `_may_delete`, so that no withdrawal is under way once a start has cleared it."""
         self._may_delete = True
 
     @property
@@ -414,8 +426,10 @@ class RunFolder:
         return journal
 
     def completes_takeover(self) -> bool:
-        """Return True once, when a folder that has read another folder's `copy_to` (see
-        `PendingTakeover`) has trained a step. From then on, this folder may write to `copy_to`.
+        """Return True once, at the moment when this folder may begin to write to `copy_to`.
+
+        A folder that has read another folder's copy must first train a step, which shows that it
+        runs the same training (see `PendingTakeover`).
         """
         journal = self._live_journal
         if self._pending_takeover is None or journal is None or not self._may_delete:
@@ -627,7 +641,9 @@ class RunFolder:
 
         - The start is a rollback, which sets `request.at_most`.
         - An earlier start has stopped on purpose (a `Halt`), and has asked to go back.
-        - The run's first resume would have no loss to compare (`first_attempt.py`).
+        - The run's first resume would have no training loss to compare (`first_attempt.py`). It
+          then takes the snapshot before, but none from before the step `request.repeats_from`. If
+          that is None, it does not go back.
 
         Args:
             witnessed: See `begin`.
@@ -651,9 +667,11 @@ class RunFolder:
             return choice, msgspec.structs.replace(plan, lost=halt.finding)
 
         is_first_resume = len(self.repository.log.state.generations) == 1
+        # `choose_comparable` knows nothing of `exclude`, and could choose a snapshot that this
+        # start has just failed to restore.
         if request.repeats_from is not None and is_first_resume and not exclude:
-            # A slow restart finds the newest snapshot stored already. Going back gives that
-            # checkpoint up, so an older one must remain.
+            # Going back gives up the checkpoints of later steps, and after a slow restart the
+            # newest snapshot is one. The oldest checkpoint and all milestones must remain.
             commits = self.repository.visible()
             kept = [*commits[:1], *(one for one in commits if one.milestone)]
             # The initial state needs no restore, so it would prove nothing.
@@ -668,8 +686,10 @@ class RunFolder:
         return choice, msgspec.structs.replace(plan, interrupted=interrupted)
 
     def _step_without_loss(self, exclude: dict[Key, str]) -> int | None:
-        """Return the step from before a loss of state, if the last start has asked to go back to it
-        and its checkpoint is still stored. This is not about the training loss.
+        """Return the step to which the last start has asked to go back, or None.
+
+        That start has found state missing, and has named a step that still had it. The result is
+        also None if no checkpoint up to that step is left.
         """
         if self._repository is None or not self._repository.log.state.generations:
             return None
