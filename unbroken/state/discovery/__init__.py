@@ -4,18 +4,23 @@ When training begins, a walk gives each reachable object a *path*, such as `trai
 An object's *entries* are its attributes or dict items, and a *holder* is an object whose entries or
 items can change. The *set-up* is what the script runs before its first step.
 
-    kinds      the table of types                       origins    whose code a class or function is
-    entries    reads and writes what an object holds    clocks     recognizes timers
-    graph      the walker: names the objects that exist when training begins, and finds those that
-               have changed since
-    encoder    describes the changes as plain data      decoder    applies them to the objects of a
-                                                                   restarted script
-    handles    recognizes pids and descriptors          selected   the option `variables`
-    in_place   saves an object that is not walked       tasks      marks the tasks of progress bars
-    functions  makes a lambda again                     comparison checks a restored value
-    audit      numbers what lies beyond the walker's limits. `deep_watch` finds its changes, and
-               `audited_changes` saves them
-    library_data  tables and settings, which only their library can read
+    graph            the walker: names the objects, and later finds those that have changed
+    encoder          describes the changes as plain data
+    decoder          applies them to the objects of a restarted script
+    comparison       checks a restored value
+    kinds            the table of types
+    origins          tells the script's classes and functions from a library's
+    entries          reads and writes what an object holds
+    audit            numbers the objects that lie beyond the walker's limits
+    deep_watch       finds the changes in those objects
+    audited_changes  saves and restores those changes
+    library_data     tables and settings, which only their library can read
+    in_place         saves the whole content of an object that is not walked
+    functions        finds a function or a lambda again in a restarted script
+    clocks, handles  recognize timers, pids and descriptors, which must not be restored
+    tasks            marks the tasks of progress bars
+    selected         parses the option `variables`
+    sizes            names the variables that make snapshots large
 
 A restarted script builds its objects again, so a snapshot refers to them by path and holds only
 what has changed. Callers supply the roots: `training.own_loops.held` a trainer and its model,

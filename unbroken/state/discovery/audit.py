@@ -1,4 +1,4 @@
-"""Save what has changed beyond the limits of the walk (I24).
+"""Watch the objects that lie beyond the limits of the walk in `graph` (invariant I24).
 
 The walk names at most `MAX_OBJECTS` objects, and does not look into the items of a long container.
 It leaves those to the audit, which has no limit:
@@ -44,6 +44,8 @@ class Audit:
         self.watches = {path: watch for path, watch in watches.items() if watch.members}
         self._paths = list(self.watches)
         members: Sequence[list[Any]] = [watch.members for watch in self.watches.values()]
+        # For `place_of`, the members of all paths are numbered in one row. `_starts` has each
+        # path's first number, `_ids` the sorted ids, and `_order` the number of each of those ids.
         self._starts = np.cumsum([0, *map(len, members)])
         # A dict of the ids would take five times the memory.
         ids = np.fromiter((id(one) for some in members for one in some), np.int64, self._starts[-1])
@@ -54,7 +56,7 @@ class Audit:
         self._due: set[str] = set()
 
     def note_step(self, step: int, *, is_last: bool) -> None:
-        """Have the next `scan` search all paths, if that is due after this step."""
+        """Have the next `scan` search all paths, if `is_last` or if `SEARCH_GROWTH` says so."""
         self._first_step = step if self._first_step is None else self._first_step
         num_steps = step - self._first_step
         if is_last or num_steps >= self._due_after_steps:
@@ -65,10 +67,10 @@ class Audit:
         """Return the place of a member, or None for any other value."""
         if not self.watches:
             return None
-        rank = self._ids.searchsorted(id(value))
-        if rank == len(self._ids) or self._ids[rank] != id(value):
+        index = self._ids.searchsorted(id(value))
+        if index == len(self._ids) or self._ids[index] != id(value):
             return None
-        number = self._order[rank]
+        number = self._order[index]
         root = self._starts.searchsorted(number, "right") - 1
         return self._paths[root], int(number - self._starts[root])
 

@@ -1,6 +1,8 @@
 """Save the objects that an `Audit` has found changed, and restore their contents at a restart.
 
-A snapshot holds the changes as one byte string. `audit` has an example.
+The audit watches the objects that have no path of their own, such as the records in a long list.
+Each is a *member* of a path, and has a number there. `audit` has an example. A snapshot holds the
+contents of all changed members as one byte string.
 """
 
 from __future__ import annotations
@@ -46,6 +48,8 @@ class Outcome(NamedTuple):
 
 
 class _InlineEncoder(Encoder):
+    """Copies each tensor into its node, because the changes are stored as one byte string."""
+
     max_tensors = 0
 
 
@@ -103,6 +107,7 @@ def restore_audited(
 
 
 def _content(encoder: Encoder, path: str, watch: DeepWatch, number: int) -> Any:
+    """Encode what one member holds now. Of settings, only the edits are encoded."""
     kind = kind_of(member := watch.members[number])
     if kind in (Kind.GENERATOR, Kind.BUFFER):
         return state_of(member)
@@ -119,11 +124,13 @@ def _content(encoder: Encoder, path: str, watch: DeepWatch, number: int) -> Any:
 
 
 def _is_whole_value(member: Any) -> bool:
+    """Return True for a member that is stored in one piece, and not entry by entry."""
     is_leaf = kind_of(member) in (Kind.TENSOR, Kind.ARRAY, Kind.FILE)
     return is_leaf or library_data.is_table_class(type(member))
 
 
 def _put(decoder: Decoder, member: Any, content: Any) -> None:
+    """Write a result of `_content` into a member. Raises Missing if it does not fit."""
     kind = kind_of(member)
     if content is None:
         raise Missing

@@ -50,8 +50,9 @@ class Timers:
 def _has_resolution_of(clock: str, value: Any) -> bool:
     """Return True if a value in the clock's range also has the digits of a real reading.
 
-    `time.monotonic` is the machine's uptime, which can be as small as a loss. But a reading is
-    whole nanoseconds, and unlike a sum of float32 values it uses all bits of the mantissa.
+    `time.monotonic` is the machine's uptime, which can be as small as a sum of training losses. But
+    a reading has five to nine decimals. And unlike a sum of float32 values, it uses the lowest 16
+    bits of the mantissa.
     """
     if clock == "time":
         return not value.is_integer()

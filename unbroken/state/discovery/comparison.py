@@ -68,6 +68,7 @@ class Comparison:
         )
 
     def _has_equal_content(self, saved: list[Any], now: list[Any]) -> bool:
+        """Compare the contents of two "new" nodes. Each begins with a tag, such as "tensor"."""
         if {saved[0], now[0]} in ({"tensor", "inline"}, {"array", "packed"}):
             return True  # one of the encoders has reached `max_tensors`
         match saved, now:
@@ -98,6 +99,7 @@ def _is_reference(node: Any) -> bool:
 
 
 def _is_first(node: Any) -> bool:
+    """Return True for the node of an entry that still has its value from the set-up."""
     return type(node) is list and node[0] == "first"
 
 
@@ -107,6 +109,7 @@ def _has_equal_bits(one: Any, other: Any) -> bool:
 
 
 def _sorted_scalars(nodes: list[Any]) -> list[Any]:
+    """Return a set's items in a fixed order. An item that is no scalar is only counted."""
     return sorted((None if type(node) is list else node for node in nodes), key=repr)
 
 

@@ -1,6 +1,7 @@
 """Turn the nodes that `encoder` has saved back into values, in the restarted script.
 
-No code that a snapshot names is imported or called.
+A *node* is the stored form of a value, and `encoder` lists the kinds. The *set-up* is the script's
+code before its training. No code that a snapshot names is imported or called.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from unbroken.state.generators import BY_NAME, KINDS
 class Missing(Exception):
     """The restarted script has no counterpart of a saved value, and the decoder cannot create one.
 
-    `is_harmless` is True if the loss needs no report, as for a logger or a progress bar.
+    `is_harmless` is True if the missing value needs no report, like a logger or a progress bar.
     """
 
     def __init__(self, *, is_harmless: bool = False) -> None:
@@ -49,7 +50,7 @@ class Missing(Exception):
 
 
 class Lost(Missing):
-    """The value was surely state, as an object is that lacks only one of its attributes."""
+    """A missing value that was surely state, such as an object with one unrestorable attribute."""
 
 
 class Decoder:
@@ -60,8 +61,9 @@ class Decoder:
     has run again has created `live`, it is filled in place, because other objects may refer to it.
 
     Attributes:
-        has_container_attributes: False for a snapshot that lacks
-            `ObjectGraph.container_attributes`. The containers' own methods must update them then.
+        has_container_attributes: False for an older snapshot, which lacks the attributes of the
+            script's dict and list subclasses. Such a container is then filled through its own
+            methods, so that those update the attributes.
     """
 
     has_container_attributes = True
@@ -76,12 +78,14 @@ class Decoder:
         self.tensors = tensors
         self.device = device
         self._built: dict[int, Any] = {}
+        """The objects of the "new" nodes so far, by the number that an "again" node gives."""
         self._taken: set[int] = set()
         """The ids of live objects that must not be filled with saved values, or not a
         second time.
         """
 
     def value(self, node: Any, live: Any) -> Any:
+        """Return the value of a node. Raises Missing if this process cannot supply it."""
         if type(node) is not list:
             return node
         match node:
@@ -116,6 +120,7 @@ class Decoder:
         return _immutable(node)
 
     def new(self, number: int, content: list[Any], live: Any) -> Any:
+        """Build the object of the node `["new", number, *content]`, or fill `live` with it."""
         match content:
             case ["tensor", index, is_cpu, strides, is_parameter, requires_grad]:
                 saved = self.tensors[index]
@@ -253,7 +258,10 @@ class Decoder:
         return found
 
     def _claim(self, live: Any, kind: Any) -> bool:
-        """Return True if `live` may be filled in place."""
+        """Return True if `live` may be filled in place as a `kind`. Only the first claim succeeds.
+
+        An object of the set-up is never claimed: a node that means it would have given its path.
+        """
         is_free = (
             type(live) is kind and not self._is_of_set_up(live) and id(live) not in self._taken
         )

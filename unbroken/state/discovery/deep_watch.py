@@ -4,7 +4,8 @@
 
 `ObjectGraph` would need a path and a copy for each record. A `DeepWatch` only numbers them, in an
 order that a restart repeats, and keeps one reference to each of their entries. Passes in C then
-compare those references, so no code of the script runs.
+compare those references, so no code of the script runs. The numbered objects are the *members*. A
+member without entries, such as a tensor, is compared by its *stamp*, which is usually a hash.
 """
 
 from __future__ import annotations
@@ -39,10 +40,11 @@ _INSTANCES = (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER)
 
 
 class _Reader(NamedTuple):
-    """How the contents of one sort of object are read.
+    """How the contents of one sort of object are read, such as the keys and the values of a dict.
 
     Attributes:
-        views: Each yields `length` values of an object.
+        length: Returns the number of an object's entries.
+        views: Each yields one value for each entry. The search goes on below the last view.
         is_same: Compares a value with the earlier one.
     """
 
@@ -55,7 +57,11 @@ class _Reader(NamedTuple):
 
 
 class _Block:
-    """Up to `_BLOCK_MEMBERS` members with the same reader, and their initial contents."""
+    """Up to `_BLOCK_MEMBERS` members with the same reader, and their initial contents.
+
+    `contents` has one flat list for each view, so that a single pass compares all members. Only
+    after a difference are the lists split by `lengths`, to find the members that have changed.
+    """
 
     def __init__(self, reader: _Reader, members: list[Any], numbers: Sequence[int]) -> None:
         self.reader = reader
@@ -65,7 +71,7 @@ class _Block:
         self.contents = reader.read(members)
 
     def pop_written(self) -> list[int]:
-        """Return the numbers of the members that have changed, and let go of their old contents."""
+        """Remove the members that have changed from the block, and return their numbers."""
         now = _Block(self.reader, self.members, self.numbers)
         if now.lengths == self.lengths and self._are_same(now.contents, self.contents):
             return []
@@ -96,7 +102,7 @@ class DeepWatch:
     Attributes:
         members: The objects that can change. An instance is a member, and so is its `__dict__`.
         written: The indices in `members` of the objects that have changed, as of the last `scan`.
-        initial_settings: What each of OmegaConf's members held at first, by its index.
+        initial_settings: By index, what each configuration of OmegaConf or transformers first held.
     """
 
     def __init__(self, values: list[Any], seen: set[int]) -> None:

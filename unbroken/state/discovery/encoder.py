@@ -1,10 +1,14 @@
-"""Describe values, and what has changed in the objects of a graph, as plain data and a list of
-tensors.
+"""Describe the values that training has changed as plain data and a list of tensors.
 
 A scalar stands for itself. Any other value is a *node*: a list whose first item is its kind.
-For example, `["known", path]` refers to an object that a restarted script builds itself, and
-`["new", 3, ...]` holds one that training has created. `["again", 3]` is a second reference to that
-object. `decoder` reads the nodes.
+`decoder` reads the nodes. The main kinds are:
+
+    ["known", path]                an object that the restarted script builds itself
+    ["audited", path, number]      the same, for an object without a path of its own (see `audit`)
+    ["new", number, *content]      an object that training has created. `mutable` gives the content.
+    ["again", number]              a further reference to that object, or with -1 to a "keep" one
+    ["keep", class, is_harmless]   an object that cannot be saved. A restart keeps its own.
+    ["clock", name], ["pid"]       a timer or the process id, which a restart reads anew
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ class Encoder:
         return self.value(path, value, depth) if clock is None else ["clock", clock]
 
     def value(self, path: str, value: Any, depth: int = 0) -> Any:
+        """Return the node of a value. `depth` counts the new objects that it is nested in."""
         known = self.graph.path_of(value)
         if known is not None:
             self.referenced.add(known)
@@ -172,6 +177,7 @@ class Encoder:
         return None
 
     def items(self, path: str, value: Any, depth: int = 0) -> list[Any]:
+        """Encode a sequence's items: "plain" scalars, one "stacked" tensor, or a node "each"."""
         items = entries.items_of(value)
         if are_plain(items):
             return ["plain", items]
@@ -185,11 +191,13 @@ class Encoder:
     def pairs(
         self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool
     ) -> list[Any]:
+        """Encode a dict's entries or an object's attributes as pairs of nodes."""
         pairs = []
         for position, (key, child) in enumerate(list(found.items())):
             is_name = type(key) is str and not has_surrogates(key)
             key_node = key if is_name else self.value(path, key, depth)
             child_path = path + label_of(key, position) if is_dict else f"{path}.{key}"
+            # In a log, such as `history[3]["time"]`, a clock reading is data and not a timer.
             is_logged = type(key) is not str or path.endswith("]")
             encode = self.value if is_logged else self.variable
             pairs.append([key_node, encode(child_path, child, depth)])
@@ -255,6 +263,7 @@ class Encoder:
         )
 
     def _is_harmless(self, value: Any) -> bool:
+        """Return True for an unsavable object that holds no training state, such as a log file."""
         cls: Any = type(value)
         match kind_of(value):
             case Kind.ITERATOR:

@@ -23,8 +23,10 @@ SEQUENCES = (list, deque, set)
 
 
 class Contents:
-    """Remembers which objects some holders contain, in a form that is compared without running
-    Python code for each.
+    """Tells cheaply whether any of some *holders*, such as dicts, lists or instances, has changed.
+
+    It keeps live views of the holders, such as `dict.values()`, and one flat list of the objects
+    that those showed at first. The two are compared by identity, without a Python call for each.
     """
 
     def __init__(self, holders: Sequence[Any]) -> None:
@@ -45,7 +47,7 @@ class Contents:
         return all(map(operator.is_, self._read(), self._before))
 
     def clear(self) -> None:
-        """Let go of all objects. They count as changed then."""
+        """Drop all references. From now on, `are_unchanged` returns False."""
         self._before = None
         for held in (self._views, self._filled, self._instances, self._slotted):
             held.clear()
@@ -90,6 +92,7 @@ def base_of(container: Any) -> Any:
 
 
 def is_same(one: Any, other: Any) -> bool:
+    """Return True for the same object, or for equal scalars of the same type."""
     return one is other or (type(one) is type(other) and type(one) in SCALARS and one == other)
 
 

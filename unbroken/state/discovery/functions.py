@@ -3,7 +3,8 @@
     self.criterion = F.l1_loss        has a name in its module: `address_of`, `code_at`
     self.metric = lambda x: x.mean()  is made from its place in the code: `place_of`, `function_at`
 
-The latter works only without a closure or defaults, because its code is then all its state.
+A function is made from its place only if it has no closure, defaults or attributes, because its
+code is then all its state.
 """
 
 from __future__ import annotations
@@ -73,9 +74,13 @@ def place_of(function: FunctionType) -> list[Any] | None:
 
 
 def function_at(module: str, outer: str, number: int, names: list[str]) -> FunctionType | None:
-    """Return a function from the code inside the function `outer`, unless that has been edited.
+    """Make a new function from nested code, or return None if that code has been edited.
 
-    "" stands for the top level of a module that is still running, as the script is.
+    Args:
+        outer: The function that contains the code, or "" for the top level of a module that is
+            still running, as the script is.
+        number: The code's index among all code that is nested in `outer`.
+        names: The globals and attributes that the code has mentioned. An edit shows in these.
     """
     for code in _inner_code(module, outer)[number : number + 1]:
         if list(code.co_names) == names and not code.co_freevars:

@@ -3,9 +3,10 @@
 An object's name is its path from a root, such as `trainer.callbacks[0]`. A restarted script builds
 the same objects under the same paths, so a snapshot needs only the changes.
 
-Walking again at every step would cost several microseconds for each attribute. Each mutable object
-therefore keeps a shallow copy of its contents, which a pass in C compares by identity where
-`WriteWatch` has seen a write. Only `__dict__`, slots and containers are read, so no property runs
+Walking again at every step would cost several microseconds for each attribute. So the graph keeps a
+shallow copy of each *holder*: a dict, list or instance, whose *entries* (items or attributes) can
+change. A pass in C compares the entries with that copy by identity, and skips the holders in which
+`WriteWatch` has seen no write. Only `__dict__`, slots and containers are read, so no property runs
 and no collective starts.
 """
 
@@ -35,7 +36,7 @@ from unbroken.state.write_watch import WriteWatch, can_watch
 MAX_OBJECTS = 50_000
 
 MAX_ITEMS = 1024
-"""The items of a longer container are left to the audit, unless they are tensors."""
+"""A longer container's items are left to `audit`, unless they are at most `MAX_TENSORS` tensors."""
 
 MAX_TENSORS = 20_000
 
@@ -86,17 +87,20 @@ class ObjectGraph:
         self._queue: deque[str] = deque()
         self._tried: set[str] = set()
 
+        # Reference counts, so that `release` can forget what nothing holds any more. `_children`
+        # has the paths that each parent holds, by key. `_orphans` have lost their last parent.
         self._children: dict[str, dict[Any, str]] = defaultdict(dict)
         self._num_parents: Counter[str] = Counter()
         self._orphans: set[str] = set()
 
+        # The holders are compared in blocks, and one by one only in a block that differs.
         self._blocks: list[tuple[list[str], entries.Contents]] | None = None
         self._watch = WriteWatch([])
         self._num_watched = 0
-        # Each holder's index in `_blocks`. The watched ones come first, and `_watch` uses it too.
+        # Each holder's index across all blocks. The first `_num_watched` are those of `_watch`.
         self._places: dict[str, int] = {}
-        self._written: set[str] = set()
-        self._positions: dict[str, int] = {}
+        self._written: set[str] = set()  # a holder that has changed once stays here
+        self._positions: dict[str, int] = {}  # each holder's index in the order of the walk
         self.register("torch.default_generator", torch.default_generator)
 
     # -- walking -----------------------------------------------------------------------------------
@@ -246,6 +250,7 @@ class ObjectGraph:
         self.holders[path] = Holder(value, found)
 
     def _is_explored(self, path: str, items: Any) -> bool:
+        """Return True if a container's items get paths. If not, leave them to the audit."""
         if len(items) <= MAX_ITEMS:
             return True
         kind = kind_of(next(iter(items)))
@@ -287,7 +292,7 @@ class ObjectGraph:
     # -- changes -----------------------------------------------------------------------------------
 
     def watch(self, excluded: Iterable[str] = ()) -> None:
-        """Begin to look for writes to the holders. Call once, after the walk."""
+        """Look for writes. Call once, after the walk. `excluded` always count as written."""
         self._positions = {path: position for position, path in enumerate(self.holders)}
         self._written = set(excluded)
         watched = {
@@ -339,12 +344,11 @@ class ObjectGraph:
     # -- letting go --------------------------------------------------------------------------------
 
     def release(self, path: str, keys: Iterable[Any] | None = None) -> None:
-        """Count these entries of a holder, or all of them, as changed from now on, and let go of
-        their first values.
+        """Drop the first values of these entries of a holder, or of all, and count them as changed.
 
-        A script that replaces a tensor expects its memory to be freed. Data without a parent is
-        forgotten at once, and saved by value if it appears elsewhere. Other objects keep their
-        names until `forget_orphans`.
+        A script that replaces a tensor expects its memory to be freed. So a tensor, an array or a
+        container that has no other parent is forgotten at once, and saved by value if it appears
+        elsewhere. Parameters and all other objects keep their paths until `forget_orphans`.
         """
         self._written.add(path)
         before = self.holders[path].before

@@ -50,12 +50,15 @@ def has_content(graph: ObjectGraph, saved: Mapping[str, Any], value: Any) -> boo
 
 
 class _ContentEncoder(Encoder):
+    """Also encodes objects that a restart cannot create, by their `state_dict` or attributes."""
+
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
         cls: Any = type(value)
         kind = kind_of(value)
         if kind in (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER, Kind.DATA) and has_state(value):
             return ["state", name_of(cls), self.value(path, value.state_dict(), depth)]
         is_closed = kind in (Kind.OBJECT, Kind.DATA, Kind.EXTERNAL) and not can_rebuild(cls)
+        # Depth 1 is the value that the caller has named. Loggers and locks below it are skipped.
         is_wanted = depth == 1 or not origins.belongs_to_process(cls)
         if is_closed and is_wanted and (attributes := entries.attributes_of(value)):
             return ["attributes", name_of(cls), self.pairs(path, attributes, depth, is_dict=False)]
@@ -63,6 +66,8 @@ class _ContentEncoder(Encoder):
 
 
 class _ContentDecoder(Decoder):
+    """Writes such attributes, and tensors and arrays too, into the script's own objects."""
+
     def new(self, number: int, content: list[Any], live: Any) -> Any:
         match content:
             case ["attributes", name, pairs]:

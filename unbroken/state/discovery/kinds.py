@@ -147,13 +147,12 @@ def native_bases(cls: Any) -> list[Any]:
 
 @functools.lru_cache(maxsize=4096)
 def can_rebuild(cls: Any) -> bool:
-    """Return True for a class whose instance a restart may create from its attributes, without
-    calling it.
-    """
+    """Return True if a restart may create an instance from its attributes, without `__init__`."""
     if kind_of_class(cls) not in (Kind.OBJECT, Kind.DICT, Kind.MODULE):
         return False
     if issubclass(cls, BaseException) or origins.belongs_to_process(cls):
         return False
+    # Any other native base may keep state that is in no attribute.
     is_plain = (
         set(native_bases(cls)) <= {object, dict, OrderedDict} or cls.__name__ == "SimpleNamespace"
     )

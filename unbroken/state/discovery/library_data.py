@@ -4,9 +4,12 @@
     scores.loc[name, "total"] += loss
 
 This covers pandas' tables, OmegaConf's settings, those of transformers, sparse tensors, files in
-memory, and the arrays that no tensor can share, such as those of text. The audit compares their
-*stamps*. A snapshot holds the *parts* of a changed or new one, which are ordinary values for the
-encoder. The names in the parts are stored.
+memory, and the arrays that no tensor can share, such as those of text. Three things stand for them:
+
+    stamp   A hash or copy that differs once the value has been written. `audit` compares stamps.
+    parts   A list that describes the value, such as `["series", values, index, name]`. The encoder
+            can save it, and `build` makes the value from it. The names in it are stored.
+    edits   The settings that have changed. Settings are saved as edits, and not as parts.
 """
 
 from __future__ import annotations
@@ -62,7 +65,10 @@ def _is_from(cls: Any, package: str) -> bool:
 
 
 class _Pinned:
-    """Keeps an object whose address is in a stamp alive, so that no other gets that address."""
+    """Keeps an object whose address is in a stamp alive, so that no other gets that address.
+
+    All instances are equal, so that only the address beside one is compared.
+    """
 
     def __init__(self, value: Any) -> None:
         self._value = value
@@ -256,7 +262,7 @@ def _plain_settings(value: Any) -> Any:
 def edits_of(before: Any, now: Any, keys: tuple[Any, ...] = ()) -> Iterator[list[Any]]:
     """Yield `[keys, value]` for each changed setting, and `[keys]` for each deleted one.
 
-    Only these are restored, so that a launch with another value for a further setting gets it.
+    Only these are restored, so a later launch can still change any of the other settings.
     """
     if type(before) is not dict or type(now) is not dict:
         if now is not ... and (type(before) is not type(now) or before != now):

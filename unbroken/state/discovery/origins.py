@@ -2,7 +2,12 @@
 
 The script's objects may hold unregistered state, as a callback's counter does. A library's objects
 mostly do not: an adapter saves them (a trainer), or they belong to the process (a logger). The
-*project* is the script and every module that is not installed.
+*project* is the script and every module that is not installed. There are four sorts of class:
+
+    library     It and all its bases are from `LIBRARIES`. Discovery does not look into it.
+    open        Any other class, or a plain namespace such as `argparse.Namespace`. It is searched.
+    algorithm   A library's class that may hold training state, as in `peft`. It is searched too.
+    container   A library's class that holds the script's data, such as `UserList`. See `audit`.
 """
 
 from __future__ import annotations

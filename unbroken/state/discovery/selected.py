@@ -15,6 +15,7 @@ class Variables(NamedTuple):
     left: tuple[str, ...] = ()
 
     def leaves(self, path: str) -> bool:
+        """Return True if the user has left this path to the script, with "-"."""
         return _is_below(path, self.left)
 
     def names(self, path: str) -> bool:
