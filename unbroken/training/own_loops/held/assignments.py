@@ -8,6 +8,8 @@
 
 Each is called an *assignment* here. A snapshot describes all differences from the objects that the
 script has built, so an assignment that was found once is returned by every later search too.
+
+An *owner* is an object together with the containers in its attributes. See `graph.Owner`.
 """
 
 from __future__ import annotations

@@ -16,6 +16,8 @@ objects with what they held then. Terms:
     registered  Given to unbroken to be saved, and so in `Parts`. The *extras* are registered values
                 other than models, optimizers and schedulers.
     registry    One of a module's dicts `_parameters`, `_buffers` and `_modules`.
+    tag         An attribute that the script has put on a tensor or an optimizer. See `tags`.
+    audit       Watches what the walk cannot name or enter. See `unbroken.state.discovery.audit`.
 
 The base class `ObjectGraph` has two ways to name an object: `add` also searches it, and `register`
 does not. Its `holders` keep the initial entries of each mutable object for the scans.
@@ -84,7 +86,7 @@ _HOLDERS_OF_VARIABLES = (CellType, threading.local)
 _SETTINGS = ("config", "generation_config", "args")
 
 _LOOP_COUNTERS = ("_", "epoch")
-"""The usual variables of `for ... in run.epochs(3)`. A restart sets them, so they are no loss."""
+"""The usual variables of `for ... in run.epochs(3)`. A restart sets them by itself."""
 
 
 @dataclass(eq=False)
@@ -165,6 +167,8 @@ class HeldGraph(ObjectGraph):
             id(root): roots.shared.get(name, roots.ignored_names)
             for name, root in roots.objects.items()
         }
+        # `_only_names` are searched and no others. `_watched_library_names` are searched although a
+        # library assigns them. Of the objects in `_counting_ids`, all attributes are searched.
         self._only_names: dict[int, set[str]] = {}
         self._watched_library_names: dict[int, set[str]] = {}
         self._counting_ids: set[int] = set()
@@ -215,7 +219,7 @@ class HeldGraph(ObjectGraph):
         self._add_layer_registries()
 
     def _add_layer_registries(self) -> None:
-        """Watch for new layers in the trained modules. A library's innermost ones get none."""
+        """Watch the trained modules for new layers, except a library's that have no submodule."""
         for path, module in self._trained_modules.items():
             cls: Any = type(module)
             may_get_layers = module._modules or not origins.is_library_class(cls)
@@ -295,7 +299,8 @@ class HeldGraph(ObjectGraph):
     def has_resized_buffer(self, owner: Owner) -> bool:
         """Return True for a module in which training has made or resized a non-persistent buffer.
 
-        That is a cache. The model's pieces have it, together with the numbers that describe it.
+        Such a buffer is a cache. It is saved with the model, and so are the numbers that describe
+        it, so the held state leaves them alone.
         """
         module = self.objects.get(owner.path)
         first = self._buffer_shapes.get(owner)

@@ -142,7 +142,7 @@ class HeldState:
 
     @property
     def lacks_loss(self) -> LacksLoss | None:
-        """If the restored snapshot lacks training state, a test for older ones that are whole."""
+        """A test for an older checkpoint that has the state which this one lacks, or None."""
         if self._lacks_model_changes:
             return _has_first_model
         return _is_whole if self._record.lost_data else None
@@ -292,7 +292,7 @@ class HeldState:
             referenced=sorted(selection.encoder.referenced),
             digests=self._script_tensors.constant_digests(graph),
             left=selection.left[:MAX_LEFT_IN_RECORD],
-            lost=sorted({*selection.lost, *self._record.lost}),  # a loss is never forgotten
+            lost=sorted({*selection.lost, *self._record.lost}),  # once lost, always lost
             lost_data=sorted(selection.lost_data),
             audited=audited_changes(graph, self._variables.names),
             counters=self._counters.read(),
@@ -406,6 +406,8 @@ class HeldState:
             )
         self._restore_flags(selection.graph)
         self._settings.restore(self._record.switches, self._record.environment)
+        # The problems make two findings. `lost` is surely training state, and stops the resume.
+        # What remains in `missing` may not matter, and only keeps the resume from being verified.
         lacking = self._lacking_model_changes()
         self._lacks_model_changes = bool(lacking)
         differing = [*restorer.differing, *audited.lost, *lacking]
@@ -468,9 +470,11 @@ class HeldState:
 
 
 def _is_whole(older: OlderCheckpoint) -> bool:
+    """Return True if a checkpoint lacks nothing that is surely training state."""
     return not decode_record(older.read("held") or b"").lost_data
 
 
 def _has_first_model(older: OlderCheckpoint) -> bool:
+    """Like `_is_whole`, and the model still had the set-up's hooks and layers."""
     record = decode_record(older.read("held") or b"")
     return not (record.lost_data or record.hooks or record.layers)

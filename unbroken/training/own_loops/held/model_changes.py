@@ -38,8 +38,8 @@ _OF_OPTIMIZER = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 class AddedHooks:
     """Counts the script's hooks on modules and optimizers by name, such as "hooks.apply_mask".
 
-    Create it after the set-up. Each hook has a number from torch, so a search is needed only when
-    that counter has moved.
+    Create it after the set-up. Torch numbers all hooks with the counter `RemovableHandle.next_id`,
+    so a search for new hooks is needed only when that counter has moved.
     """
 
     def __init__(self, modules: Mapping[str, nn.Module], optimizers: Iterable[Optimizer]) -> None:
@@ -55,7 +55,10 @@ class AddedHooks:
         self._hooks: dict[int, tuple[str, Mapping[int, Any]]] = {}
         """By its number, each hook's name and the dict that holds it."""
         self._renewed: set[str] = set()
-        """The hooks that training replaces all the time. A restart soon adds them too."""
+        """The names of the hooks that were removed and added again between two calls of `read`.
+
+        They are not reported. Training is assumed to renew them all the time, also after a restart.
+        """
         self._update()
         self._initial = self._counts()
 
@@ -102,7 +105,8 @@ class AddedHooks:
 class ReplacedLayers:
     """Finds the layers that training has replaced or removed. Create it after the set-up.
 
-    A further layer is saved as an assignment. With tensors, it does not fit a restart's model.
+    Added layers are not its concern. One without tensors is saved as an assignment. One with
+    tensors is saved with the model, and does not fit the model that a restart builds.
     """
 
     def __init__(self, models: Mapping[str, nn.Module]) -> None:
@@ -117,7 +121,10 @@ class ReplacedLayers:
         self._contents = entries.Contents([one._modules for one in self._parents.values()])
         self._replaced: set[str] = set()
         self._renewed: set[str] = set()
-        """The layers that training replaces all the time, as a forward pass may."""
+        """The layers that `read` has found replaced twice, and no longer reports.
+
+        Training is assumed to replace them all the time, as a forward pass may.
+        """
 
     def read(self) -> dict[str, str]:
         """Describe the new layers by path, unless they are like the set-up's. "" is no layer."""

@@ -57,11 +57,11 @@ class OutsideModels:
         )
 
     def join(self, paths: Iterable[str]) -> None:
-        """Let those of the set-up's tensors join that a stored optimizer names."""
+        """Count the set-up's tensors at these paths as optimized. Other paths are ignored."""
         self._joined |= {path: self._candidates[path] for path in paths if path in self._candidates}
 
     def read(self) -> dict[str, torch.Tensor]:
-        """Return all of them. The search for new ones runs only if a group's size has changed."""
+        """Return the parameters by name. It looks for new ones only if a group's size changes."""
         if self._candidates and (sizes := self._group_sizes()) != self._sizes:
             self._sizes = sizes
             ids = {id(one) for _, parameters in self._groups() for one in parameters}

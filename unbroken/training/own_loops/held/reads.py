@@ -52,6 +52,7 @@ def reads_of(cls: type) -> Reads:
 
 
 def _reads_in(code: CodeType) -> Reads:
+    """Return one function's reads. A store hides later reads only if no jump can skip it."""
     earlier, stored, surely_stored = set(), set(), set()
     skippable_until = 0  # a jump may pass over the instructions before this offset
     for one in dis.get_instructions(code):

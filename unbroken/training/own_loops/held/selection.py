@@ -121,6 +121,8 @@ class Selection:
             if not (one.path in self.graph.layer_registries and _is_part_of_model(one.value))
         ]
         fates = dict(self._large_and_left)
+        # What a restart will lack in each owner: something that training has opened (a handle), any
+        # value that is left or lost, or such a value with tensors (a cache).
         self._owners_with_handles: set[Owner] = set()
         self._owners_with_unsaved: set[Owner] = set()
         self._owners_with_caches: set[Owner] = set()
@@ -194,7 +196,7 @@ class Selection:
         is_activation = is_new and kind is Kind.TENSOR and not one.value.is_leaf
         if is_activation and _attribute_of(one, owner) not in self._reads_of(owner).recurrent:
             return Fate.IGNORED
-        # Such as a variable `losses = []`, which a script that calls unbroken fills for a plot.
+        # A script that calls unbroken may fill a variable such as `losses = []` only for a plot.
         collects_outputs = owner.is_container and not (
             self._is_attached or owner.has_tensors or owner in self.assignments.owners_with_metrics
         )
@@ -205,7 +207,8 @@ class Selection:
             )
             if has_state and not collects_outputs:
                 return Fate.LOST
-            # The value is itself a lock, a logger or the like. An unknown object is in `unsaved`.
+            # Harmless means that the value is itself a lock, a logger or the like. The encoder
+            # lists any other unsavable object in `unsaved`.
             is_harmless = one.unsavable[0] is one.value and one.name not in self.encoder.unsaved
             return Fate.IGNORED if is_harmless else Fate.LEFT
         if has_tensors:
@@ -246,12 +249,12 @@ class Selection:
         # An earlier process has taken this value for training state.
         if self.assignments.was_restored(one.change):
             return True
-        # In a model, any container but a window may be a log.
+        # A model's numbers are state. Its containers may be logs, unless their length is bounded.
         is_model_attribute = owner.is_in_model and kind_of(one.value) not in CONTAINERS
         if _is_window(one.value) or is_model_attribute:
             return True
-        # A time limit applies to one launch, so `self.elapsed` begins anew. A start time is another
-        # matter: its node only names the clock, which a restart reads again.
+        # A time limit applies to one launch, so `self.elapsed` begins anew. A start time may be
+        # saved: it is not encoded as its value, but as a clock that a restart reads again.
         is_duration = (
             names_duration(one.change.key) and cls is float and one.change.node == one.value
         )
@@ -290,7 +293,7 @@ class Selection:
 
 
 def _is_part_of_model(layer: Any) -> bool:
-    """Return True for a new layer with tensors. The model's pieces have those, and no change."""
+    """Return True for a layer with tensors, which is saved with the model and not as a change."""
     return kind_of(layer) is Kind.MODULE and model_state.has_tensors(layer)
 
 

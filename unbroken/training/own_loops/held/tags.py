@@ -3,7 +3,8 @@
     parameter.org = parameter.data.clone()    a binary network keeps its real weights there
     optimizer.num_skipped += 1
 
-A model has thousands of parameters and mostly no tag, so they are no holders of the graph.
+A model has thousands of parameters, and most have no tag. So the graph does not watch them one by
+one, as it does other objects. `Tags` compares the attributes of all of them in one pass.
 """
 
 from __future__ import annotations
