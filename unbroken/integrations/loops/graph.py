@@ -6,7 +6,8 @@ and the globals of the project's modules lead to. Each object gets a *path*, suc
 therefore refer to these objects by path, and store only how they have changed.
 
 A *holder* is a mutable object among them, such as a dict or an instance. The graph keeps a shallow
-copy of each holder's initial contents.
+copy of each holder's initial contents. The *audit* watches the objects that get no path, such as
+the records in a long list (see `state.discovery.audit`).
 """
 
 from __future__ import annotations
@@ -219,7 +220,7 @@ class LoopGraph(ObjectGraph):
                         entries.put(holder, key, Cursor().start(value))
 
     def is_saved_elsewhere(self, path: str) -> bool:
-        """Return True if the audit need not search a path: the user or a loader has taken it."""
+        """Return True for a path that the user has excluded, or that a loader's position saves."""
         return self.selected.leaves(path) or is_tracked(self.objects.get(path))
 
     def make_undo(self) -> Callable[[], None]:

@@ -47,7 +47,7 @@ _owner_pid = 0
 """The process that has opened `_run`. A forked child inherits the variable, but must not use it."""
 
 _waiting: list[WaitingLoop] = []
-"""The training loops that are running without a run, from the outermost."""
+"""The running loops that train but have no run, from the outermost. See `late_opening`."""
 
 _searching = OptionalPart("the search for a loop that trains through a callback")
 
@@ -177,7 +177,7 @@ def iterator_in_setup(function: Callable[[Any], Any], iterable: Any) -> Any:
 
 
 def assigned_loss(value: Any) -> None:
-    """Report a possible loss of the step. Called unless the loop assigns `loss` exactly once."""
+    """Offer a value as the step's training loss. `losses.StepLoss` chooses among the offers."""
     if _run is not None and _hooks_are_active():
         _run.assigned_loss(sys._getframe(1), value)
 

@@ -200,7 +200,7 @@ def _closures(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def _closures_before_inner_loops(loop: Loop) -> Iterator[ast.AST]:
-    """Yield the functions that are defined in the body of a loop which has an inner loop.
+    """Yield the `def` statements directly in the body of a loop which has an inner loop.
 
     A function that is defined at the start of an epoch is called in the epoch's steps, so its
     variables are live between those steps.

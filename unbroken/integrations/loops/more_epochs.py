@@ -7,6 +7,9 @@
 
 A run that has used up its range goes on with more epochs. One that has left by this `break` goes on
 with more patience, because the plain command would then have begun the next epoch.
+
+A *patience test* is such an `if counter >= limit: break`, also with `>` or `==`, at the end of the
+loop's body. A launch continues if its limit is higher than any that the saved counter would meet.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ class LoopEnd:
 
     def __init__(self, root: Level) -> None:
         self._root = root
+        # The patience tests and their limits at this launch, by their index in `Site.exits`.
         self._tests = {
             number: test
             for number, one in enumerate(root.site.exits)
@@ -38,6 +42,7 @@ class LoopEnd:
             number: self._integer(test.comparators[0]) for number, test in self._tests.items()
         }
         self._patience: list[int] | None = None
+        """The index of the test that has ended the loop, and the highest limit that would have."""
 
     def note_break(self, number: int) -> None:
         """Call when the condition `Site.exits[number]` has just been true."""
@@ -46,10 +51,14 @@ class LoopEnd:
         test = self._tests[number]
         waited = self._integer(test.left)
         if waited is not None and self._integer(test.comparators[0]) == limit:
+            # A counter of 5 meets `>= 5`, but only `> 4`.
             self._patience = [number, waited - isinstance(test.ops[0], ast.Gt)]
 
     def state(self) -> dict[str, Any] | None:
-        """Return what `continues` needs, or None if no launch can go on. The keys are stored."""
+        """Return what `continues` needs, or None if no launch can go on. The keys are stored.
+
+        "stop" is the first number of the range that the loop has not begun.
+        """
         root = self._root
         if root.first is None or root.stop is None or root.site.node.orelse:
             return None

@@ -176,7 +176,10 @@ def _is_external(
     depth: int,
     functions: frozenset[str] = _EXTERNAL_FUNCTIONS,
 ) -> bool:
-    """Return True if the value of an expression comes from a signal, or from one of `functions`."""
+    """Return True if the value of an expression comes from a signal, or from one of `functions`.
+
+    `depth` counts the assignments and calls that have been followed to reach `node`.
+    """
 
     def is_external(part: ast.AST, functions: frozenset[str] = functions) -> bool:
         return _is_external(part, source, scope, depth, functions)
@@ -252,7 +255,10 @@ def _verdict(definition: _Definition, depth: int, functions: frozenset[str]) -> 
 
 
 def _is_initial(value: ast.AST | None) -> bool:
-    """Return True for a constant other than True, an empty container, and a tensor of zeros."""
+    """Return True for a value that only initialises, such as `False`, `0`, `[]` or `zeros(1)`.
+
+    That is any constant other than True, and a list, set, deque or tensor of such constants.
+    """
     match value:
         case ast.Constant():
             return value.value is not True

@@ -65,7 +65,15 @@ def is_loop_expected() -> bool:
 
 
 def begin_program(text: bytes, path: str) -> None:
-    """Decide whether the main program with this source gets hooks. The nearest evidence counts."""
+    """Set `has_hooks` for the main program with this source.
+
+    The script is read first, and then the user's files that it imports. The first file that shows
+    one of the following decides. If none does, or with `--loops`, the program gets hooks.
+
+    - It imports unbroken's API, or Ray Train or Tune: no hooks.
+    - It uses a trainer: hooks only if the same file has a training loop too.
+    - It calls `backward`: hooks.
+    """
     global has_hooks
     has_hooks = True
     for file, source in () if is_loop_expected() else _own_files(text, path, set()):

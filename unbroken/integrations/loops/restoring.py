@@ -188,9 +188,9 @@ class Restorer(InitialEntriesDecoder):
                             self._decoded(name, node, live.get(name, ABSENT))
 
     def _decoded(self, name: str, node: Any, live: Any) -> Any:
-        """Like `value`, for a variable or an entry that a restart may leave as it is.
+        """Like `value`, but return `live` if `restore_value` skips this value or catches an error.
 
-        Raises Missing if it is left out and has no value in this process.
+        Raises Missing if `value` does, or if there is no `live` to return.
         """
         outcome = [live]
 
@@ -264,10 +264,13 @@ class Restorer(InitialEntriesDecoder):
         return found
 
     def _is_outdated(self, node: Any, live: Any, *, is_variable: bool) -> bool:
-        """Return True if `node` only names data, and `live` is what the set-up has left instead.
+        """Return True if training had put unsavable data here, and `live` is still the set-up's.
 
-        A variable is saved only if the script reads it again. An attribute that was None may have
-        got a result which nothing reads.
+        After `data = data.filter(...)`, for example, the node has only the class of the new data
+        set, and the restart would train on the unfiltered one.
+
+        A `live` of None counts only for a variable, which is saved because the script reads it
+        again. An attribute that was None may have got a result which nothing reads.
         """
         match node:
             # The set-up's iterator would deliver its first pass again.
@@ -412,7 +415,10 @@ class Restorer(InitialEntriesDecoder):
 
 
 def _is_data(cls: Any) -> bool:
-    """Return True for a collection or a closure. A new client or pipe may do as well as the old."""
+    """Return True for a collection or a function, which the set-up's value cannot stand in for.
+
+    For any other object, such as a client or a pipe, the set-up's may do as well.
+    """
     is_collection = hasattr(cls, "__len__") and hasattr(cls, "__getitem__") and cls is not Cursor
     return is_collection or cls in (FunctionType, partial)
 

@@ -72,7 +72,7 @@ class LoopResumer:
 
     Args:
         levels: The list of the running loops, which `LoopRun` keeps up to date.
-        is_extended: The loop had finished, and continues from `LoopVariables.sequel`.
+        is_extended: The loop had finished, and this launch has more epochs. See `more_epochs`.
 
     Attributes:
         resume: The saved position, and what of it has been restored.
@@ -223,14 +223,15 @@ class LoopResumer:
         leaves = self._graph.selected.leaves
         # After a resize, a rank's share of the data is meant to differ.
         differing = [] if LOADERS.is_resplit else self.resume.differing
+        # `lost` is surely training state. The rest of what was not restored is only `doubtful`.
         lost = set(filterfalse(leaves, [*self.resume.position.lost_data, *differing]))
         unrestored = [*self.resume.position.lost, *self.resume.missing, *self.resume.differing]
         doubtful = set(filterfalse(leaves, unrestored)) - lost
         self._variables.setup_check.note_lost(sorted(lost | doubtful))
         self._variables.setup_check.warned |= lost
         if lost:
-            # The job may go back to an older checkpoint that `is_whole`, but only if this snapshot
-            # lacks the values, and not if their restore has given other ones.
+            # If the snapshot lacks these values, the job may go back to an older checkpoint that
+            # has them (`is_whole`). It does not if their restore has given other values.
             finding = Finding.lost(NOT_RESTORED.format(abbreviate(sorted(lost))), LEAVE_IT)
             findings.add(finding, lacks_loss=is_whole if lost.isdisjoint(differing) else None)
         # These objects, such as a queue, may not matter. The comparison of a repeated step decides.

@@ -142,6 +142,7 @@ class LoopRun(Adapter):
 
         It is None while the run is being opened, when no snapshot can be taken.
         """
+        # `_may_be_extended` lasts until `over` sees whether a finished run gets more epochs.
         self._has_begun = self._is_finished = self._may_be_extended = False
         self._updates = LoopUpdates(trained)
         self._skipper = StepSkipper(trained, self._updates.stepped)
@@ -472,7 +473,7 @@ class LoopRun(Adapter):
 
     @metered
     def assigned_loss(self, frame: FrameType, value: Any) -> None:
-        """Offer a value as the step's loss. Called unless a loop assigns `loss` exactly once."""
+        """Offer a value as the step's training loss, if it is from the innermost loop's frame."""
         has_updated = self._updates.count() > self._updates.at_step_end
         if frame is self._levels[-1].frame and self.loop_phase is LoopPhase.IN_STEP:
             self._loss.assigned(value, is_after_update=has_updated)
@@ -722,7 +723,7 @@ class LoopRun(Adapter):
     # -- resuming ----------------------------------------------------------------------------------
 
     def _begin(self, *, is_extended: bool) -> None:
-        """Begin to train, or to go back to the saved position."""
+        """Begin to train or to resume. `is_extended` means that a finished run gets more epochs."""
         if self.is_resumed:
             self._begin_resume(is_extended=is_extended)
         # A new run, or a snapshot from before the first step or after the last one. There is no

@@ -43,12 +43,12 @@ class SideLoops:
     """What this process has learnt of its outermost training loops."""
 
     def __init__(self) -> None:
-        self._known: set[Site] = set()
+        self._known: set[Site] = set()  # the loops that only some ranks run
         self._num_short_runs: Counter[Site] = Counter()
         self._num_entries: Counter[str] = Counter()
 
     def is_too_frequent(self, site: Site) -> bool:
-        """Return True if the loop has had its share of short runs."""
+        """Return True if the loop has had `MAX_SHORT_RUNS` short runs in a row."""
         return self._num_short_runs[site] >= MAX_SHORT_RUNS
 
     def note_run(self, site: Site, num_steps: int) -> None:
@@ -71,7 +71,11 @@ class SideLoops:
         return site in self._known
 
     def _all_arrive(self, site: Site) -> bool:
-        """The last rank to arrive, or the first to tire of waiting, decides for all."""
+        """Return True if all ranks enter this loop within `ARRIVAL_S`.
+
+        The last rank to arrive, or the first whose wait ends, writes the answer into the process
+        group's store. Only the first write counts, so all ranks get the same answer.
+        """
         wait_for_promotion("before the training begins")
         self._num_entries[site.key] += 1
         key = f"unbroken/entered/{site.key}/{self._num_entries[site.key]}"

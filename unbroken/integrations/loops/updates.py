@@ -55,6 +55,7 @@ class LoopUpdates:
         return self._num_steps + self._trained.engine_steps()
 
     def pause(self, cause: str) -> None:
+        """Note that a loop has been left for a pause, by the condition that `cause` describes."""
         self.paused_by = cause
         self._at_pause = self.count()
 

@@ -87,7 +87,8 @@ class LoopVariables:
         warned = self._unrestorable.names | late
         self.setup_check.note_lost(path for path in position.lost if path in warned)
         self.setup_check.warned |= warned
-        # Of the set-up's objects such as a queue, nothing shows that the training uses them.
+        # An unsavable object of the set-up, such as a queue, gets no warning, because nothing shows
+        # that the training uses it.
         known = (path for path in position.lost_data if path not in self._graph.lost)
         self.setup_check.warn_of_lost(known)
         self.newly_unsaved = self.setup_check.note_lost(position.lost)
@@ -101,8 +102,9 @@ class LoopVariables:
     def sequel(self, root: Level, stored_tensors: list[torch.Tensor]) -> dict[str, Any]:
         """Return the position from which a launch with more epochs continues a finished loop.
 
-        It is that before a further iteration. A tensor that the finished position has too is given
-        by its index in `stored_tensors`.
+        This *sequel* has the variables that another iteration of `root` would read, whereas the
+        finished position has those that the code after the loop reads. A tensor that both have is
+        given by its index in `stored_tensors`.
         """
         now = self.capture(root.live_at_head)
         self.referenced = now.referenced
