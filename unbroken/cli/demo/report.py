@@ -23,7 +23,7 @@ PHASE_WORDS = {
     "respawn": "new workers start",
     "rendezvous": "the workers build the model, meet and find their agents",
     "rollback": "the state is chosen, loaded, verified, and compared between the ranks",
-    "align": "the data and the memory for snapshots are brought into place",
+    "align": "the data is brought into place",
     "compensate": "steps between the loaded state and the failed one are recomputed",
     "first_step": "the failed step, now applied by all ranks",
 }

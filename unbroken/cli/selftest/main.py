@@ -387,8 +387,9 @@ class JobTest:
             if is_rounding(math.dist(attached.sample, plain.sample), noise=noise):
                 detail = "Its weights differ about as much as those of two plain launches."
                 return replace(result, verdict="close", detail=detail)
+        agree = "agree" if again.weights == plain.weights else "differ much less"
         detail = (
-            "Two plain launches agree, so this is a fault of unbroken. `unbroken check` "
+            f"Two plain launches {agree}, so this is a fault of unbroken. `unbroken check` "
             f"says:\n{self.locate_difference()}"
         )
         return replace(result, verdict="differs", detail=detail)

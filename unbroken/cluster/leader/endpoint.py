@@ -157,9 +157,7 @@ def endpoint_of(
         "node_timeout_s": f"{timeouts.node_s:g}",
     }
     same[TLS_VARIABLE] = "set" if environment(TLS_VARIABLE) else "unset"
-    # With `check_args`, they must also run the same program. It is on by default, unless the
-    # environment has UNBROKEN_SEVERAL_NODES=1.
-    if conf.get_as_bool("check_args", environment("UNBROKEN_SEVERAL_NODES") != "1"):
+    if conf.get_as_bool("check_args", True):  # they must also run the same program
         same |= {"script": os.path.basename(program[0]), "torch version": str(torch.__version__)}
         same |= {
             f"{SCRIPT_ARGUMENT} {number}": text_digest(ascii(word))[:8]

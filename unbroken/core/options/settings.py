@@ -53,7 +53,6 @@ OTHER_VARIABLES = frozenset(
             "PARENT_RECORDS",
             "STOP_SIGNALS",
             "REPLAY",
-            "SEVERAL_NODES",
         ),
         *("ATTACHMENT", "ATTACH_PLUGINS", "USABLE_MEMORY"),
         *(

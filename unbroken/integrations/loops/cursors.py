@@ -123,6 +123,7 @@ class Cursor:
         num_timed: The number of items that `reading_s` covers.
         body_stand_in: During a replay, what to do if the iterator raises an error.
         took_short_cut: A restart has rebuilt the iterator with `factory`, instead of replaying it.
+        was_sent: The script has sent a value into the generator, so no replay leads to its state.
     """
 
     def __init__(self, origin: Any = None) -> None:
@@ -135,7 +136,7 @@ class Cursor:
         self.num_timed = 0
         self._count_at_replay = 0
         self.body_stand_in: BodyStandIn | None = None
-        self.took_short_cut = self._uses_stand_in = False
+        self.took_short_cut = self._uses_stand_in = self.was_sent = False
         self._taken_in_step = (0, 0)
         """The last step in which the script took items, and how many. Snapshots store this pair."""
         self._iterator: Any = None
@@ -151,7 +152,8 @@ class Cursor:
         """How many batches this cursor has fetched from each loader, in the order of first use."""
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_iterator"), name)
+        found = getattr(object.__getattribute__(self, "_iterator"), name)
+        return self._send if name == "send" and type(self._iterator) is GeneratorType else found
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
@@ -208,6 +210,12 @@ class Cursor:
         if LOADERS.may_skip and not LOADERS.is_dropping:
             _raise_if_failed(item)
         return item
+
+    def _send(self, value: Any) -> Any:
+        if value is None:
+            return next(self)
+        self.was_sent = True
+        return self._iterator.send(value)
 
     def taken_in(self, step: int) -> int:
         """Return how many items the script took in this step, or 0 if it has taken more since."""

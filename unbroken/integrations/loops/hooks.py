@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any
 
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import attachment_in_force
-from unbroken.integrations.loops.frames import is_under_construction
+from unbroken.integrations.loops.frames import is_under_construction, read_one
 from unbroken.integrations.loops.late_opening import WaitingLoop
+from unbroken.integrations.loops.liveness import RETURNED
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site, has_training_site
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
@@ -114,6 +115,18 @@ def again(line: int) -> bool:
     return _run.next_iteration()
 
 
+def is_running(line: int) -> bool:
+    """Return False if the loop at this line is skipped, because an earlier start has ended it."""
+    if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
+        return True
+    return not _run.is_finished
+
+
+def has_returned() -> bool:
+    """Return True if a restart has restored the value with which a finished loop had returned."""
+    return read_one(sys._getframe(1), RETURNED) is not None
+
+
 def leaving(line: int, number: int, condition: Any) -> bool:
     """Return `bool(condition)`, and tell the run, which may have to treat the exit as a pause.
 
@@ -130,7 +143,7 @@ def cause(line: int, column: int, value: Any) -> Any:
 
     `line` and `column` are the operand's key in `Site.causes`.
     """
-    if _run is not None and _hooks_are_active() and value:
+    if _run is not None and _hooks_are_active() and _is_true(value):
         _run.raised_flag(sys._getframe(1), (line, column))
     return value
 
@@ -282,6 +295,13 @@ class _LoopContext:
                 run.end(error)
         elif self._is_level:
             run.leave_level(has_failed=error is not None)
+
+
+def _is_true(value: Any) -> bool:
+    """Like `bool`, but False for an array, which the script may reduce before it tests the flag."""
+    with contextlib.suppress(ValueError, RuntimeError):
+        return bool(value)
+    return False
 
 
 def _will_train() -> bool:

@@ -27,6 +27,7 @@ from unbroken.integrations.loops.rewrite import compile_with_hooks
 from unbroken.integrations.loops.sites import has_training_site, steps_in_backward
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
+from unbroken.worker.exits import exit_code_of
 
 _searching = OptionalPart("the search for an installed training loop")
 """Turns an error in the search into a warning, because the script can run without the search."""
@@ -168,9 +169,7 @@ def _run_main_script_with_hooks(event: str, args: tuple[Any, ...]) -> None:
             frames,
         )
         sys.excepthook(type(error), error, frames)
-        raise SystemExit(
-            130 if isinstance(error, KeyboardInterrupt) else getattr(error, "exit_code", 1)
-        ) from None
+        raise SystemExit(exit_code_of(error)) from None
     raise SystemExit(0)
 
 

@@ -24,6 +24,9 @@ Names = frozenset[str]
 ALL_VARIABLES = "*"
 """A name that stands for every variable. It is live before a call such as `locals()` or `eval`."""
 
+RETURNED = "<returned value>"
+"""The variable in which `rewrite` keeps the value of a `return` inside a training loop."""
+
 _READ_ALL = ("locals", "globals", "eval", "exec")
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
@@ -62,7 +65,7 @@ class Liveness:
 
     def after(self, statement: ast.stmt) -> Names:
         """Return the variables that are live after a statement."""
-        return self._after[statement] | self._captured
+        return self._after[statement] | self._captured | {RETURNED}
 
     def at_line(self, line: int) -> Names:
         """Return the variables that are live around the innermost statement that spans a line."""
@@ -200,7 +203,7 @@ def _closures(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def _closures_before_inner_loops(loop: Loop) -> Iterator[ast.AST]:
-    """Yield the `def` statements directly in the body of a loop which has an inner loop.
+    """Yield the `def` statements and the assigned lambdas of a loop which has an inner loop.
 
     A function that is defined at the start of an epoch is called in the epoch's steps, so its
     variables are live between those steps.
@@ -210,12 +213,16 @@ def _closures_before_inner_loops(loop: Loop) -> Iterator[ast.AST]:
         for statement in loop.body
         for node in ast.walk(statement)
     )
-    statements = loop.body if has_inner else []
-    for statement in statements:
-        if isinstance(statement, ast.For | ast.While):
-            yield from _closures_before_inner_loops(statement)
-        elif isinstance(statement, ast.FunctionDef):
-            yield statement
+    todo: list[ast.AST] = [*loop.body] if has_inner else []
+    for node in todo:
+        if isinstance(node, ast.For | ast.While):
+            yield from _closures_before_inner_loops(node)
+        elif isinstance(node, ast.FunctionDef):
+            yield node
+        elif isinstance(node, ast.Assign):
+            yield from (one for one in ast.walk(node.value) if isinstance(one, ast.Lambda))
+        elif not isinstance(node, ast.expr):
+            todo += ast.iter_child_nodes(node)
 
 
 def _reads(node: ast.AST) -> Names:

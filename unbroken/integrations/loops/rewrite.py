@@ -11,6 +11,11 @@ debuggers show the original source. These are all the changes:
 
     if condition: break     ->    if hooks.leaving(line, number, condition): break
 
+        return value        ->            kept = (value,); return kept[0]
+                                  if hooks.has_returned(): return kept[0]
+
+    else: statements        ->        else: if hooks.is_running(line): statements
+
     done = a or b           ->    done = hooks.cause(a's place, a) or hooks.cause(b's place, b)
 
     it = iter(loader)       ->    it = hooks.iterator(iter, loader)
@@ -28,6 +33,9 @@ that never assigns it. A call of `iter` that is only a part of the assigned expr
 `hooks.iterator_in_setup`, and in a generator that can train only through a callback,
 `hooks.iterator_in_generator`.
 
+A restart skips a loop that has finished, so the changes of `return` and `else` make it leave in the
+way of its first attempt. The loop's last snapshot has `kept`, and what its `else` has done.
+
 Before Python 3.13, `locals()` returns the very dict through which the hooks read and write a
 function's variables. A function with a hooked loop therefore gets a copy, as it does from 3.13 on.
 """
@@ -39,6 +47,7 @@ from types import CodeType
 from typing import Any
 
 from unbroken.core.interpreter.garbage import without_collections
+from unbroken.integrations.loops.liveness import RETURNED, Loop
 from unbroken.integrations.loops.sites import SOURCES, Source, last_name, own_nodes
 
 # Imported at each call, so that the script gets no new variable, and its functions also work in a
@@ -92,6 +101,12 @@ class _Rewriter(ast.NodeTransformer):
             for site in source.sites.values()
             for statement, name in site.other_loss.items()
         }
+        self._returns = {
+            _span(node)
+            for site in source.sites.values()
+            for node in own_nodes(site.node)
+            if isinstance(node, ast.Return)
+        }
         self._kept_locals = {
             _span(call)
             for scope in {site.scope for site in source.sites.values()}
@@ -110,14 +125,14 @@ class _Rewriter(ast.NodeTransformer):
             return [_loss_hook(self._other_losses[_span(node)], node), super().visit(node)]
         return super().visit(node)
 
-    def visit_For(self, node: ast.For) -> ast.stmt:
+    def visit_For(self, node: ast.For) -> ast.stmt | list[ast.stmt]:
         self.generic_visit(node)
         if node.lineno not in self._source.sites:
             return node
         node.iter = _hook_call("over", node.iter, node.lineno, node.iter)
         return self._wrap_in_context(node, node.iter)
 
-    def visit_While(self, node: ast.While) -> ast.stmt:
+    def visit_While(self, node: ast.While) -> ast.stmt | list[ast.stmt]:
         self.generic_visit(node)
         if node.lineno not in self._source.sites:
             return node
@@ -126,6 +141,14 @@ class _Rewriter(ast.NodeTransformer):
             node.test,
         )
         return self._wrap_in_context(node, node.test)
+
+    def visit_Return(self, node: ast.Return) -> ast.stmt | list[ast.stmt]:
+        self.generic_visit(node)
+        if _span(node) not in self._returns:
+            return node
+        value = ast.Tuple([node.value or ast.Constant(None)], ast.Load())
+        keep = ast.Assign([ast.Name(RETURNED, ast.Store())], value)
+        return [_placed(keep, node), _placed(_return_kept(), node)]
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
         """Hook a call of `iter` whose result the script keeps, and copy a kept `locals()`."""
@@ -137,10 +160,27 @@ class _Rewriter(ast.NodeTransformer):
             return _hook_call(hook, node, node.func, *node.args)
         return self.generic_visit(node)
 
-    def _wrap_in_context(self, loop: ast.stmt, header: ast.expr) -> ast.stmt:
-        """Return `with hooks.loop(path, line): <loop>`. The new call gets the place of `header`."""
+    def _wrap_in_context(self, loop: Loop, header: ast.expr) -> list[ast.stmt]:
+        """Return `with hooks.loop(path, line): <loop>`. The new calls get the place of `header`."""
+        # A jump in the `else` belongs to an outer loop, which needs it at a restart too.
+        if loop.orelse and not isinstance(loop.orelse[-1], ast.Continue | ast.Break):
+            is_running = _hook_call("is_running", header, loop.lineno)
+            loop.orelse = [_placed(ast.If(is_running, loop.orelse, []), loop.orelse[0])]
         context = _hook_call("loop", header, self._source.path, loop.lineno)
-        return ast.copy_location(ast.With([ast.withitem(context, None)], [loop]), loop)
+        statements = [_placed(ast.With([ast.withitem(context, None)], [loop]), loop)]
+        if any(isinstance(node, ast.Return) for node in own_nodes(loop)):
+            repeat = ast.If(_hook_call("has_returned", header), [_return_kept()], [])
+            statements.append(_placed(repeat, header))
+        return statements
+
+
+def _return_kept() -> ast.stmt:
+    return ast.Return(ast.Subscript(ast.Name(RETURNED, ast.Load()), ast.Constant(0), ast.Load()))
+
+
+def _placed(statement: ast.stmt, place: ast.AST) -> ast.stmt:
+    """Give the new nodes of a statement the lines and columns of `place`."""
+    return ast.fix_missing_locations(ast.copy_location(statement, place))
 
 
 def _kept_locals(scope: ast.AST) -> list[ast.expr]:

@@ -102,6 +102,7 @@ class LoopRun(Adapter):
         optimizers: Those of `trained`.
         indirect_sites: The inner loops that train through callbacks.
         is_reading_generator: Whether any level so far has read a generator that trains.
+        is_finished: The outermost loop has ended, in this start or in an earlier one.
         exits: The clean-up that runs when the training ends.
     """
 
@@ -143,7 +144,7 @@ class LoopRun(Adapter):
         It is None while the run is being opened, when no snapshot can be taken.
         """
         # `_may_be_extended` lasts until `over` sees whether a finished run gets more epochs.
-        self._has_begun = self._is_finished = self._may_be_extended = False
+        self._has_begun = self.is_finished = self._may_be_extended = False
         self._updates = LoopUpdates(trained)
         self._skipper = StepSkipper(trained, self._updates.stepped)
         self._variables = LoopVariables(graph, trained, self._levels)
@@ -214,14 +215,14 @@ class LoopRun(Adapter):
         """Return this rank's part of a snapshot: the loops' position, variables and gradients."""
         if self._live_names is None:  # the run is being opened
             return {}
-        levels = self._levels if self._has_begun and not self._is_finished else []
+        levels = self._levels if self._has_begun and not self.is_finished else []
         step = self.own_loop.completed
         self._graph.audit.note_step(step, is_last=self.own_loop.state.is_thorough)
-        state = self._variables.state(self._live_names, levels, step, is_finished=self._is_finished)
+        state = self._variables.state(self._live_names, levels, step, is_finished=self.is_finished)
         if unsaved := self._variables.newly_unsaved:
             facts: Reason = {"reason": abbreviate(unsaved, MAX_NAMED)}
             self.own_loop.session.journal.note(UNSAVED.record(step, facts))
-        if self._is_finished and (ending := self._ending.state()):
+        if self.is_finished and (ending := self._ending.state()):
             state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
         return {
             **state,
@@ -398,7 +399,7 @@ class LoopRun(Adapter):
                 self._pending_resume.prepare_level(level)
         # The iterable may be a generator that trains. If the snapshot has a goal for this cursor,
         # it is from a release that read such a generator again, and must be resumed in that way.
-        if type(iterable) is not range and level.cursor.goal is None and not self._is_finished:
+        if type(iterable) is not range and level.cursor.goal is None and not self.is_finished:
             items = self.own_loop.safeguard.call(
                 lambda: follow_generator(level, iterable, lambda: self._pending_resume is not None)
             )
@@ -413,7 +414,7 @@ class LoopRun(Adapter):
             level.first = iterable.start if level.first is None else level.first
             iterable = range(level.first, iterable.stop, iterable.step)
             level.step = iterable.step
-            level.stop = level.first + len(iterable) * level.step
+            level.stop = iterable[-1] + level.step if iterable else level.first
             if self._pending_resume is not None:
                 self._pending_resume.resume.adjust_range_goal(level, iterable)
         elif level is self._levels[0] and issubclass(type(iterable), Iterator):
@@ -421,7 +422,7 @@ class LoopRun(Adapter):
             # If the body also reads the iterator's variable, `start` has attached the factory.
             if not isinstance(node, ast.Name) or node.id not in level.live_at_head:
                 self._attach_factory(level.cursor, node)
-        return _Iterations(self, level, level.cursor.start(() if self._is_finished else iterable))
+        return _Iterations(self, level, level.cursor.start(() if self.is_finished else iterable))
 
     @guarded
     def _attach_factory(self, cursor: Cursor, node: ast.expr) -> None:
@@ -440,7 +441,7 @@ class LoopRun(Adapter):
         Returns False if the loop is to be skipped, because an earlier launch has finished it.
         """
         level = self._levels[-1]
-        if self._is_finished:
+        if self.is_finished:
             return False
         if self._reader is not None:
             self._require_same_reader()
@@ -713,7 +714,7 @@ class LoopRun(Adapter):
                 relaunch.require_own_result(self.own_loop.completed)
             raise self._pending_resume.not_reached_error()
         self._live_names = self._levels[0].live_after
-        self._is_finished = True
+        self.is_finished = True
         if self._updates.count() > self._updates.at_step_end:
             self._finish_step(self._live_names)
         self._compare_ranks(is_last=True)
@@ -730,7 +731,7 @@ class LoopRun(Adapter):
         # saved iteration to go back to.
         if self._pending_resume is None or not self._pending_resume.resume.position.levels:
             root = self._levels[0]
-            self._begin_training(root.live_after if self._is_finished else root.live_around)
+            self._begin_training(root.live_after if self.is_finished else root.live_around)
 
     def _begin_resume(self, *, is_extended: bool) -> None:
         """Check the snapshot against this script, and prepare the way back to its position.
@@ -747,7 +748,7 @@ class LoopRun(Adapter):
             skipper=self._skipper,
             is_extended=is_extended,
         )
-        self._is_finished = resumer.resume.position.is_finished
+        self.is_finished = resumer.resume.position.is_finished
         self.own_loop.restore_errors.is_untried = lambda: self._num_epochs < _EPOCHS_UNTIL_TRUSTED
         resumer.begin()
 

@@ -125,7 +125,8 @@ class Capture:
         if type(value) is Pass or issubclass(type(value), _BaseDataLoaderIter):
             trackers = (one for one in LOADERS.trackers.values() if one.spans_steps)
             return any(one.loader.dataset is getattr(value, "_dataset", None) for one in trackers)
-        return path in self.too_deep or kind_of(value) is Kind.OPTIMIZER
+        is_coroutine = type(value) is Cursor and value.was_sent
+        return is_coroutine or path in self.too_deep or kind_of(value) is Kind.OPTIMIZER
 
     def has_iterator(self, iterator: Any) -> bool:
         """Return True if this plain iterator is older than the capture, or needs no cursor."""
@@ -336,6 +337,8 @@ class LoopEncoder(InitialEntriesEncoder):
             else:
                 self._num_unsavable += 1
                 self.unsaved[path] = value
+        if value.was_sent:
+            self.unsaved[path] = value
         self.cursors.append(value)
         self.cursor_paths.append(path)
         node = ["cursor", len(self.cursors) - 1, value.count, setup_path, origin]

@@ -287,6 +287,13 @@ class Decoder:
     def fill(self, sequence: Any, items: list[Any]) -> None:
         """Replace the items of a list, deque or set."""
         cls = entries.base_of(sequence) if self.has_container_attributes else type(sequence)
+        if isinstance(sequence, set):
+            # Its order depends on the size that it has had, which `clear` would forget.
+            for item in set(entries.items_of(sequence)).difference(items):
+                cls.discard(sequence, item)
+            cls.update(sequence, items)
+            if list(map(hash, entries.items_of(sequence))) == list(map(hash, items)):
+                return
         cls.clear(sequence)
         (cls.update if isinstance(sequence, set) else cls.extend)(sequence, items)
 

@@ -55,6 +55,21 @@ def test_a_restart_that_skips_the_change_stops(tmp_path, set_up, change):
     assert "hooks.lambda could not be restored" in script.refusal()
 
 
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (f"model[0]._forward_hooks.clear(); {SCALE}", "hooks.lambda"),
+        ("model[0] = Doubled(model[0])", "model.0"),
+    ],
+    ids=["a hook", "a layer"],
+)
+def test_a_change_in_two_stages_is_not_taken_for_one_of_each_step(tmp_path, change, name):
+    step = f"if (epoch, number) in ((0, 1), (1, 1)): {change}"
+    script = script_of(tmp_path, set_up=DOUBLED, step=step)
+    script.attached(fail_after=12, every=1)
+    assert f"{name} could not be restored" in script.refusal()
+
+
 def test_a_hook_that_only_watches_can_be_left_to_the_script(tmp_path):
     watch = "model[0].register_forward_hook(lambda *_: None)"
     script = script_of(tmp_path, step=f"if (epoch, number) == (0, 1): {watch}")

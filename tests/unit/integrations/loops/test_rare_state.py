@@ -102,3 +102,44 @@ loader = DataLoader(rows, 4)
     expected = script.plain()
     assert script.attached(fail_after=5) is None
     assert script.attached() == expected and script.num_updates < 12
+
+
+@pytest.mark.parametrize(
+    "define", ["scaled = lambda x: x * scale", "if True:\n        def scaled(x): return x * scale"]
+)
+def test_a_variable_that_only_a_function_of_the_epoch_reads_is_restored(tmp_path, define):
+    text = f"""
+for epoch in range(2):
+    scale = 1.0
+    {define}
+    for step in range(6):
+        update(scaled(torch.randn(4, 8)))
+        scale = 1.0 + step
+"""
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    assert script.attached(fail_after=4) is None
+    assert script.attached() == expected
+
+
+def test_a_set_from_which_training_takes_items_keeps_its_order(tmp_path):
+    setup = "unlabeled = set(range(1000))\n"
+    write = "for _ in range(80): unlabeled.remove(random.choice(list(unlabeled)))"
+    script = Script(tmp_path, LOADER + setup + LOOP.format(write=write, read="list(unlabeled)"))
+    expected = script.plain()
+    assert script.attached(fail_after=10) is None
+    assert script.attached() == expected
+
+
+def test_I38_a_generator_that_has_been_sent_values_stops_the_restart(tmp_path):
+    setup = """
+def running_sum(total=0.0):
+    while True:
+        total += yield total
+sums = running_sum(); next(sums)
+"""
+    script = Script(
+        tmp_path, LOADER + setup + LOOP.format(write="total = sums.send(0.5)", read="total")
+    )
+    assert script.attached(fail_after=4) is None
+    assert "sums could not be restored" in script.refusal()

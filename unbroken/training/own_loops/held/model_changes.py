@@ -35,6 +35,27 @@ _OF_PARAMETER = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 _OF_OPTIMIZER = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 
+class _Renewals:
+    """Tells what a forward pass may renew all the time from what training changes in stages.
+
+    Attributes:
+        constant: The names that were renewed right after the last search, or for the second time.
+            A restart soon renews those too, so they are not reported.
+    """
+
+    def __init__(self) -> None:
+        self.constant: set[str] = set()
+        self._last: set[str] = set()
+        self._counts: Counter[str] = Counter()
+
+    def note(self, added: set[str], removed: set[str]) -> None:
+        """Call once for each search, with the names that have come and gone since the last."""
+        self._counts.update(added)
+        renewed = added & removed
+        self.constant |= {one for one in renewed if one in self._last or self._counts[one] >= 3}
+        self._last = added
+
+
 class AddedHooks:
     """Counts the script's hooks on modules and optimizers by name, such as "hooks.apply_mask".
 
@@ -54,13 +75,9 @@ class AddedHooks:
         self._searched_up_to = 0
         self._hooks: dict[int, tuple[str, Mapping[int, Any]]] = {}
         """By its number, each hook's name and the dict that holds it."""
-        self._renewed: set[str] = set()
-        """The names of the hooks that were removed and added again between two calls of `read`.
-
-        They are not reported. Training is assumed to renew them all the time, also after a restart.
-        """
         self._update()
         self._initial = self._counts()
+        self._renewals = _Renewals()
 
     def read(self) -> dict[str, int]:
         """Return how many more hooks of each name there are than after the set-up, if not 0."""
@@ -70,10 +87,11 @@ class AddedHooks:
             and RemovableHandle.next_id == self._searched_up_to
         ):
             return {}
-        self._update()
+        self._renewals.note(*self._update())
         counts = self._counts()
         counts.subtract(self._initial)
-        return {name: num for name, num in counts.items() if num and name not in self._renewed}
+        renewed = self._renewals.constant
+        return {name: num for name, num in counts.items() if num and name not in renewed}
 
     def differing(self, saved: Mapping[str, int]) -> list[str]:
         """Return the names whose count is not that of `saved`, an earlier result of `read`."""
@@ -83,12 +101,14 @@ class AddedHooks:
     def _counts(self) -> Counter[str]:
         return Counter(name for name, _ in self._hooks.values())
 
-    def _update(self) -> None:
+    def _update(self) -> tuple[set[str], set[str]]:
+        """Bring `_hooks` up to date, and return the names of the added and the removed ones."""
         removed = [number for number, (_, holder) in self._hooks.items() if number not in holder]
         removed_names = {self._hooks.pop(number)[0] for number in removed}
         first, self._searched_up_to = self._searched_up_to, RemovableHandle.next_id
+        added: set[str] = set()
         if first == self._searched_up_to:
-            return
+            return added, removed_names
         modules = list(self._modules.values())
         by_module = map(attrgetter("_parameters"), modules)
         parameters = [one for held in by_module for one in held.values() if one is not None]
@@ -99,7 +119,8 @@ class AddedHooks:
             for number, hook in holder.items():
                 if number >= first and (name := _name_of(hook)):
                     self._hooks[number] = name, holder
-                    self._renewed |= removed_names & {name}
+                    added.add(name)
+        return added, removed_names
 
 
 class ReplacedLayers:
@@ -120,23 +141,20 @@ class ReplacedLayers:
         self._initial = {path: describe_module(layer) for path, layer in self._layers.items()}
         self._contents = entries.Contents([one._modules for one in self._parents.values()])
         self._replaced: set[str] = set()
-        self._renewed: set[str] = set()
-        """The layers that `read` has found replaced twice, and no longer reports.
-
-        Training is assumed to replace them all the time, as a forward pass may.
-        """
+        self._renewals = _Renewals()
 
     def read(self) -> dict[str, str]:
         """Describe the new layers by path, unless they are like the set-up's. "" is no layer."""
+        paths = set()
         if not self._contents.are_unchanged():
             before, self._layers = self._layers, self._read_layers()
             self._contents = entries.Contents([one._modules for one in self._parents.values()])
             paths = {
                 path for path in self._initial if before.get(path) is not self._layers.get(path)
             }
-            self._renewed |= self._replaced & paths
-            self._replaced |= paths
-        now = self._describe(sorted(self._replaced - self._renewed), self._layers)
+        self._renewals.note(paths, paths)
+        self._replaced |= paths
+        now = self._describe(sorted(self._replaced - self._renewals.constant), self._layers)
         return {path: text for path, text in now.items() if text != self._initial[path]}
 
     def differing(self, saved: Mapping[str, str]) -> list[str]:
