@@ -113,6 +113,26 @@ habit(
 )
 habit(
     "loop",
+    "returns_from_its_loop",
+    4,
+    **OWN_LOOP,
+    excludes="loader person",
+    top=UPDATE,
+    loop="""
+    def train_until_good(loader, step=0):
+        for epoch in range(10 * EPOCHS):
+            for batch in loader:
+                step, value = step + 1, update(net, optimizer, batch)
+            <end_epoch>
+            if epoch == EPOCHS - 1:
+                return step, value
+        raise RuntimeError("the model has not converged")
+
+    step, value = train_until_good(torch.utils.data.DataLoader(data[rank::world], 8, shuffle=True))
+    """,
+)
+habit(
+    "loop",
     "yields_steps",
     2,
     **OWN_LOOP,
