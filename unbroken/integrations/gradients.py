@@ -1,11 +1,13 @@
 """Save and restore the gradients that exist between two steps.
 
 Usually there are none that matter. But a loop with two optimizers may step one of them less often,
-and that optimizer's gradients are then still accumulating when a snapshot is taken.
+and that optimizer's gradients are then still accumulating when a snapshot is taken. And in a GAN,
+the generator's backward pass leaves gradients on the discriminator, after its update.
 """
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -17,11 +19,11 @@ from unbroken.training.optimizer_hooks import after_each_step
 
 
 def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> dict[str, Any]:
-    """Return the gradients for a snapshot. `stepped` has the ids of this step's optimizers.
+    """Return the gradients for a snapshot. `stepped` is a `SteppedOptimizers.ids`.
 
     Parameters are identified by their index over all optimizers. The result has these entries:
 
-    - "pending" has the gradients of the optimizers that have not stepped.
+    - "pending" has the gradients of the other optimizers.
     - "sparse", if there are any, has the sparse ones among them, each as its indices, its values
       and whether it is coalesced. Coalescing them here would change the order of additions.
     - "used" lists the other parameters that have a gradient. The script has zeroed those gradients
@@ -66,21 +68,46 @@ def restore_gradients(optimizers: Iterable[Optimizer], saved: Mapping[str, Any])
             parameter.grad = None
 
 
+class SteppedOptimizers:
+    """The optimizers that have used up their gradients in this step.
+
+    One no longer counts if a backward pass has given it gradients again before the next optimizer's
+    update. One gradient of each is watched for that.
+    """
+
+    def __init__(self) -> None:
+        self.ids: set[int] = set()
+        self._watched: dict[int, tuple[torch.Tensor, weakref.ref[torch.Tensor], int]] = {}
+
+    def add(self, optimizer: Optimizer, *_: Any) -> None:
+        """Call after an optimizer's `step()`."""
+        for key, (parameter, used, version) in self._watched.items():
+            gradient = parameter.grad
+            if gradient is not None and (gradient is not used() or gradient._version != version):
+                self.ids.discard(key)
+        self.ids.add(id(optimizer))
+        for _owner, parameter in _parameters([optimizer]):
+            if (gradient := parameter.grad) is not None:
+                self._watched[id(optimizer)] = parameter, weakref.ref(gradient), gradient._version
+                break
+
+    def clear(self) -> None:
+        self.ids, self._watched = set(), {}
+
+
 class PendingGradients:
     """Follows which of several optimizers have stepped, for a stack that lets the script step."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
-        self._stepping: set[int] = set()
+        self._stepping = SteppedOptimizers()
         self._stepped: set[int] = set()
-        self._hook = after_each_step(self._note)
-
-    def _note(self, optimizer: Optimizer, *_: Any) -> None:
-        self._stepping.add(id(optimizer))
+        self._hook = after_each_step(self._stepping.add)
 
     def end_step(self) -> None:
         """Call after the last update of a step."""
-        self._stepped, self._stepping = self._stepping, set()
+        self._stepped = self._stepping.ids
+        self._stepping.clear()
 
     def state(self) -> dict[str, Any]:
         return gradient_state(self._optimizers, self._stepped)

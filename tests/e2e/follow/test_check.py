@@ -117,8 +117,8 @@ def test_a_parent_that_awaits_the_result_of_its_ranks_is_ended(tmp_path, monkeyp
 
 
 def test_I33_an_error_of_the_restore_is_not_blamed_on_the_script(tmp_path):
-    # A restart does not run the steps that set the variable, and cannot see it.
-    expression = "int(os.environ['SEEN'] if step else os.environ.setdefault('SEEN', '0'))"
+    # A restart skips the step that sets the variable, and restores none with a computed name.
+    expression = "int(os.environ['A' * 2] if step else os.environ.setdefault('A' * 2, '0'))"
     code, result = check_attached(tmp_path, expression=expression)
     assert code != 0 and "unbroken could not resume the job from step 2" in str(result), result
 

@@ -94,6 +94,7 @@ Running the training:
 
     opening                  opens a run at the outermost training loop
     side_loops               the loops that get none, such as a probe on rank 0 alone
+    ways                     finds the inner loops whose caller holds an earlier one's result
     lockstep                 notices ranks that make different numbers of steps
     run                      `LoopRun`, which turns the hooks' calls into steps and snapshots
     updates                  counts the optimizers' steps

@@ -217,6 +217,11 @@ class Cursor:
         self.was_sent = True
         return self._iterator.send(value)
 
+    def release_generator(self) -> None:
+        """Let go of a generator, as a `for` statement does at its end. Its `finally` runs then."""
+        if type(self._iterator) is GeneratorType:
+            self._iterator = iter(())
+
     def taken_in(self, step: int) -> int:
         """Return how many items the script took in this step, or 0 if it has taken more since."""
         return self._taken_in_step[1] if self._taken_in_step[0] == step else 0

@@ -115,11 +115,15 @@ def again(line: int) -> bool:
     return _run.next_iteration()
 
 
-def is_running(line: int) -> bool:
-    """Return False if the loop at this line is skipped, because an earlier start has ended it."""
+def enters_else(line: int, is_jump: bool) -> bool:
+    """Return False if a restart has skipped the loop at this line, and so must skip its `else`.
+
+    With `is_jump`, it is asked about the `break` or `continue` at the end of that `else`, which is
+    repeated if the first attempt has reached it.
+    """
     if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
         return True
-    return not _run.is_finished
+    return _run.enters_else(is_jump=is_jump)
 
 
 def has_returned() -> bool:

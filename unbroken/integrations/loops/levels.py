@@ -7,6 +7,7 @@ levels, and each epoch creates a new inner one.
 from __future__ import annotations
 
 import ast
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from types import FrameType
@@ -17,6 +18,7 @@ from unbroken.integrations.loops.cursors import Cursor, is_raw_iterator
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.saving import Capture
 from unbroken.integrations.loops.sites import Site
+from unbroken.integrations.loops.ways import Way
 
 
 @dataclass(eq=False)
@@ -38,6 +40,7 @@ class Level:
         stop, step: The number that follows that range's last one, and the distance between two.
         has_run_out: The `for` statement has taken all items, and has not been left by `break`.
         num_entered: How many training loops the current iteration has entered.
+        last_way: The statements through which it has reached the last of those. See `way_to`.
         top: The encoded variables at the start of the current iteration, if `has_inner`.
         top_streams: The states of the global random generators at that moment.
         top_loaders: `LoaderTracker.own_state` of each loader at that moment, by path.
@@ -62,6 +65,7 @@ class Level:
     step: int = 1
     has_run_out: bool = False
     num_entered: int = 0
+    last_way: Way = ()
     top: Capture | None = None
     top_streams: dict[str, Any] = field(default_factory=dict)
     top_loaders: dict[str, Any] = field(default_factory=dict)
@@ -70,6 +74,13 @@ class Level:
     generator: Any = None
     raised: dict[str, ast.expr | None] = field(default_factory=dict)
     has_inner: bool = False
+
+    @property
+    def length(self) -> int | None:
+        """How many numbers the loop's `range` has, unless a snapshot cannot hold so many."""
+        if self.first is None or self.stop is None or abs(self.stop) > sys.maxsize:
+            return None
+        return (self.stop - self.first) // self.step
 
     @property
     def is_about_to_end(self) -> bool:

@@ -52,7 +52,10 @@ class Liveness:
         self._around: dict[ast.stmt, Names] = {}
         self._at_head: dict[ast.stmt, Names] = {}
         self._after: dict[ast.stmt, Names] = {}
+        shared = (node.names for node in ast.walk(scope) if isinstance(node, ast.Nonlocal))
         self._captured = Names().union(*map(_reads, _closures(scope))) - {ALL_VARIABLES}
+        if isinstance(scope, Function):  # the enclosing function may read them later
+            self._captured = self._captured.union(*shared)
         self._block(scope.body, _NO_NAMES, _JumpTargets())
 
     def at_head(self, loop: Loop) -> Names:
@@ -119,6 +122,8 @@ class Liveness:
             case ast.For() | ast.While():
                 return self._loop(node, live, jumps)
             case ast.With():
+                if any("suppress(" in ast.unparse(item) for item in node.items):
+                    jumps = jumps._replace(after_error=jumps.after_error | live)
                 targets = [item.optional_vars for item in node.items if item.optional_vars]
                 return (self._block(node.body, live, jumps) - assigned_names(targets)).union(
                     *map(_reads, node.items)

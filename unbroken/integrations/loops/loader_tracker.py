@@ -448,10 +448,13 @@ class PassReplay:
         if is_last and saved_digest and not is_same:
             reason = f"{self._tracker.name} did not repeat its batches"
             # If the loader can skip batches, its sampler's order is compared separately. So the
-            # samples are the same here, and only their augmentation has differed.
+            # samples are the same here, and only their augmentation has differed. But a dataset
+            # that the loop has built may hold other samples, such as labels from the model.
+            tracker = self._tracker
+            is_of_set_up = tracker.path or tracker.loaders.path_of(tracker.loader.dataset)
             self._tracker.loaders.mismatch = (
                 Finding.changed(reason)
-                if self._tracker.positioner.can_skip
+                if tracker.positioner.can_skip and is_of_set_up
                 else Finding.differed(reason, needs=Permission.DATA)
             )
         return batch

@@ -72,6 +72,8 @@ class SavedLevel(msgspec.Struct):
         cursor: The index of a `for` statement's cursor in `Position.cursors`.
         top: The variables at the start of this loop's current iteration. It is None for the
             innermost level, which uses `Position.now`.
+        length: How many numbers the `range` of an inner loop has. The code before that loop may
+            compute it from the model, and gets another one from the restored weights.
     """
 
     key: str
@@ -81,6 +83,7 @@ class SavedLevel(msgspec.Struct):
     top: SavedCapture | None
     top_streams: bytes
     top_loaders: bytes = b""
+    length: int | None = None
 
 
 class Position(msgspec.Struct):
@@ -146,8 +149,9 @@ def position_of(
             top = saved(level.top)
             lost += lost_paths(level.top, remade)
         at_top = _packed(level.top_streams), _packed(level.top_loaders)
+        length = None if level is levels[0] else level.length
         saved_levels.append(
-            SavedLevel(level.site.key, level.ordinal, number, level.first, top, *at_top)
+            SavedLevel(level.site.key, level.ordinal, number, level.first, top, *at_top, length)
         )
     saved_now = saved(now)
     lost += lost_paths(now, remade)

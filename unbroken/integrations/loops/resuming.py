@@ -24,7 +24,7 @@ from unbroken.integrations.gradients import restore_gradients
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.levels import Level, Stack
-from unbroken.integrations.loops.liveness import Names
+from unbroken.integrations.loops.liveness import RETURNED, Names
 from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.position import Resume, is_whole
 from unbroken.integrations.loops.rank_drift import RankDrift, find_rank_drift
@@ -149,6 +149,15 @@ class LoopResumer:
         elif num_items:
             errors.at_work = data
 
+    def first_range(self, numbers: range) -> range:
+        """Give the innermost level's `range` its saved length, unless the launch has changed."""
+        levels, depth = self.resume.position.levels, len(self._levels) - 1
+        length = levels[depth].length if depth < len(levels) else None
+        is_changed = LOADERS.is_resplit or self._loop.session.context.relaunch.has_differences
+        if length is None or is_changed:
+            return numbers
+        return range(numbers.start, numbers.start + length * numbers.step, numbers.step)
+
     def _roll_back_if_ranks_drifted(self) -> None:
         """Restart from an older checkpoint if a rank had left out a batch. See `rank_drift`.
 
@@ -225,6 +234,7 @@ class LoopResumer:
         differing = [] if LOADERS.is_resplit else self.resume.differing
         # `lost` is surely training state. The rest of what was not restored is only `doubtful`.
         lost = set(filterfalse(leaves, [*self.resume.position.lost_data, *differing]))
+        lost |= {RETURNED}.intersection(self.resume.missing)
         unrestored = [*self.resume.position.lost, *self.resume.missing, *self.resume.differing]
         doubtful = set(filterfalse(leaves, unrestored)) - lost
         self._variables.setup_check.note_lost(sorted(lost | doubtful))

@@ -14,7 +14,7 @@ debuggers show the original source. These are all the changes:
         return value        ->            kept = (value,); return kept[0]
                                   if hooks.has_returned(): return kept[0]
 
-    else: statements        ->        else: if hooks.is_running(line): statements
+    else: statements        ->        else: if hooks.enters_else(line, False): statements
 
     done = a or b           ->    done = hooks.cause(a's place, a) or hooks.cause(b's place, b)
 
@@ -162,10 +162,13 @@ class _Rewriter(ast.NodeTransformer):
 
     def _wrap_in_context(self, loop: Loop, header: ast.expr) -> list[ast.stmt]:
         """Return `with hooks.loop(path, line): <loop>`. The new calls get the place of `header`."""
-        # A jump in the `else` belongs to an outer loop, which needs it at a restart too.
-        if loop.orelse and not isinstance(loop.orelse[-1], ast.Continue | ast.Break):
-            is_running = _hook_call("is_running", header, loop.lineno)
-            loop.orelse = [_placed(ast.If(is_running, loop.orelse, []), loop.orelse[0])]
+        if loop.orelse:
+            last = loop.orelse[-1]
+            jump: list[ast.stmt] = []
+            if isinstance(last, ast.Continue | ast.Break):  # it belongs to an outer loop
+                jump = [ast.If(_hook_call("enters_else", header, loop.lineno, True), [last], [])]
+            enters = _hook_call("enters_else", header, loop.lineno, False)
+            loop.orelse = [_placed(ast.If(enters, loop.orelse, jump), loop.orelse[0])]
         context = _hook_call("loop", header, self._source.path, loop.lineno)
         statements = [_placed(ast.With([ast.withitem(context, None)], [loop]), loop)]
         if any(isinstance(node, ast.Return) for node in own_nodes(loop)):

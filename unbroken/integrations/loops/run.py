@@ -70,6 +70,7 @@ from unbroken.integrations.loops.skipping import StepSkipper
 from unbroken.integrations.loops.trained_objects import TrainedObjects
 from unbroken.integrations.loops.updates import LoopUpdates
 from unbroken.integrations.loops.variables import LoopVariables
+from unbroken.integrations.loops.ways import holds_earlier_result, way_to
 from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.training.own_loops.safeguard import guarded
 from unbroken.training.recomputed import PartedDigest
@@ -145,6 +146,8 @@ class LoopRun(Adapter):
         """
         # `_may_be_extended` lasts until `over` sees whether a finished run gets more epochs.
         self._has_begun = self.is_finished = self._may_be_extended = False
+        self._has_left_early = bool(root.site.node.orelse)
+        """Whether the outermost loop has an `else`, and has not entered it."""
         self._updates = LoopUpdates(trained)
         self._skipper = StepSkipper(trained, self._updates.stepped)
         self._variables = LoopVariables(graph, trained, self._levels)
@@ -227,8 +230,9 @@ class LoopRun(Adapter):
         return {
             **state,
             "gradients": gradient_state(
-                self._trained.optimizers.values(), self._updates.stepped_ids
+                self._trained.optimizers.values(), self._updates.optimizers.ids
             ),
+            **({"has_left_early": True} if self.is_finished and self._has_left_early else {}),
             **self._skipper.state(),
             **megatron_core.rank_state(self._trained.megatron),
         }
@@ -318,9 +322,13 @@ class LoopRun(Adapter):
             return
         level = Level(site, frame, outer.num_entered, self._updates.count())
         outer.num_entered += 1
-        resumer = self._pending_resume
-        if resumer is not None and not resumer.resume.is_saved_level(len(self._levels), level):
-            # This loop had ended before the snapshot. It trains again, and the restore undoes that.
+        before, outer.last_way = outer.last_way, way_to(frame, outer.frame)
+        if (resumer := self._pending_resume) is not None:
+            # Another loop had ended before the snapshot. It trains again, which is then undone.
+            is_level = resumer.resume.is_saved_level(len(self._levels), level)
+        else:
+            is_level = not (level.ordinal and holds_earlier_result(before, outer.last_way))
+        if not is_level:
             self._num_untracked_loops += 1
             return
         self._levels.append(level)
@@ -413,6 +421,8 @@ class LoopRun(Adapter):
             # pass `range(start_epoch, ...)`, and the saved count would skip too much.
             level.first = iterable.start if level.first is None else level.first
             iterable = range(level.first, iterable.stop, iterable.step)
+            if self._pending_resume is not None:
+                iterable = self._pending_resume.first_range(iterable)
             level.step = iterable.step
             level.stop = iterable[-1] + level.step if iterable else level.first
             if self._pending_resume is not None:
@@ -478,6 +488,13 @@ class LoopRun(Adapter):
         has_updated = self._updates.count() > self._updates.at_step_end
         if frame is self._levels[-1].frame and self.loop_phase is LoopPhase.IN_STEP:
             self._loss.assigned(value, is_after_update=has_updated)
+
+    def enters_else(self, *, is_jump: bool) -> bool:
+        """Return whether the innermost loop's `else` is to run, or only the jump at its end."""
+        if not self.is_finished:
+            self._has_left_early &= len(self._levels) > 1
+            return True
+        return is_jump and not self._has_left_early
 
     def cuts_epoch(self) -> bool:
         """Return True if the innermost loop must end early, because `unbroken check` says so.
@@ -626,7 +643,7 @@ class LoopRun(Adapter):
         self.before_fetch()
         LOADERS.step = self.own_loop.completed + 1
         LOADERS.is_quiet = self.own_loop.is_quiet
-        self._updates.stepped_ids.clear()
+        self._updates.optimizers.clear()
         self._skipper.iterations_in_step = 0
         if not self.skips_step:
             self.own_loop.computing()
@@ -713,6 +730,8 @@ class LoopRun(Adapter):
             if (relaunch := self.own_loop.session.context.relaunch).extends:  # with fewer epochs
                 relaunch.require_own_result(self.own_loop.completed)
             raise self._pending_resume.not_reached_error()
+        if (cursor := self._levels[0].cursor) is not None:
+            cursor.release_generator()
         self._live_names = self._levels[0].live_after
         self.is_finished = True
         if self._updates.count() > self._updates.at_step_end:
@@ -749,6 +768,8 @@ class LoopRun(Adapter):
             is_extended=is_extended,
         )
         self.is_finished = resumer.resume.position.is_finished
+        if self.is_finished:
+            self._has_left_early = "has_left_early" in self.own_loop.rank_state
         self.own_loop.restore_errors.is_untried = lambda: self._num_epochs < _EPOCHS_UNTIL_TRUSTED
         resumer.begin()
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from unbroken.integrations.gradients import SteppedOptimizers
 from unbroken.integrations.loops.trained_objects import TrainedObjects
 
 
@@ -20,8 +21,8 @@ class LoopUpdates:
     Attributes:
         at_step_end: The value of `count()` when the previous step ended. `LoopRun` sets it then,
             and when the training begins. A larger count means that this step has made an update.
-        stepped_ids: The ids of the optimizers that have made an update in this step. A snapshot
-            saves the other optimizers' gradients. `LoopRun` clears it when the next step begins.
+        optimizers: Those that have made an update in this step. `LoopRun` clears it when the next
+            step begins.
         learning_rate: The rate of the step's first update, or None if the rate is not a float.
         paused_by: The text of the last condition that left a loop for a pause, as a time limit
             does. After a pause, the run is unfinished, and the next launch continues it.
@@ -30,7 +31,7 @@ class LoopUpdates:
     def __init__(self, trained: TrainedObjects) -> None:
         self._trained = trained
         self._num_steps = self.at_step_end = 0
-        self.stepped_ids: set[int] = set()
+        self.optimizers = SteppedOptimizers()
         self.learning_rate: float | None = None
         self.paused_by = ""
         self._at_pause = -1
@@ -38,12 +39,12 @@ class LoopUpdates:
     def stepped(self, optimizer: Optimizer, *_: Any) -> None:
         """Count a call of `optimizer.step()` if it trains the model, and note the learning rate."""
         if self._trained.is_update(optimizer):
-            if not self.stepped_ids:
+            if not self.optimizers.ids:
                 rate = optimizer.param_groups[0].get("lr")
                 # Reading a rate that is a tensor would wait for the device.
                 self.learning_rate = rate if isinstance(rate, float) else None
             self._num_steps += 1
-            self.stepped_ids.add(id(optimizer))
+            self.optimizers.add(optimizer)
 
     def count(self) -> int:
         """Return a number that grows with each update. Only its changes have a meaning.

@@ -174,17 +174,24 @@ class Decoder:
             case ["sequence", name, items, limit]:
                 return self._sequence(number, SEQUENCES[name], items, limit, live)
             case ["named tuple", name, items]:
-                return tuple.__new__(class_named(name, live), self.items(items, live))
+                return tuple.__new__(self._class(name, live), self.items(items, live))
             case ["dict", name, pairs, factory]:
                 return self._dict(number, DICTS[name], pairs, factory, live)
             case ["object", name, attributes, pairs]:
-                return self._object(number, class_named(name, live), attributes, pairs, live)
+                return self._object(number, self._class(name, live), attributes, pairs, live)
             case ["state", name, state] if name_of(type(live)) == name and self._claim(
                 live, type(live)
             ):
                 live.load_state_dict(self.value(state, ABSENT))
                 return live
         raise Missing
+
+    def _class(self, name: str, live: Any) -> Any:
+        """Like `class_named`, but also for a class that the set-up has defined in a function."""
+        if "<locals>" in name:
+            classes = (cls for _, cls in self.graph.of_type(type) if name_of(cls) == name)
+            return next(classes, None) or class_named(name, live)
+        return class_named(name, live)
 
     def _task(self, progress: Any, arguments: dict[str, Any], live: Any) -> Any:
         if type(live) is TaskHandle and live.task is not None:

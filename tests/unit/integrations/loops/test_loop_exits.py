@@ -80,6 +80,57 @@ def train(model, optimizer):
         return "converged"
     return "diverged"
 """,
+    "a result of a local class": f"""
+def train(model, optimizer):
+    class Best:
+        def __init__(self, loss):
+            self.loss = loss
+        def __repr__(self):
+            return repr(self.loss)
+    for step in range(9):
+        {STEP}
+        if step == 5:
+            return Best(loss.item())
+""",
+    "a variable of the enclosing function": f"""
+def train(model, optimizer):
+    first = None
+    def fit():
+        nonlocal first
+        for step in range(6):
+            {STEP}
+            if step == 1:
+                first = loss.item()
+    fit()
+    return first
+""",
+    "an exception that is suppressed": """
+import contextlib
+def train(model, optimizer):
+    batches, first = iter(torch.randn(6, 4, 8)), None
+    with contextlib.suppress(StopIteration):
+        while True:
+            loss = update(next(batches))
+            if optimizer.state[model[0].bias]["step"] == 1:
+                first = loss.item()
+    return first
+""",
+    "an else that ends a search": """
+def train(*_):
+    del globals()["optimizer"]  # so that each rate is a training of its own
+    for rate in (0.5, 0.01):
+        net = small_model()
+        adam = torch.optim.AdamW(net.parameters(), lr=rate)
+        for step in range(4):
+            net(torch.randn(4, 8)).square().mean().backward()
+            adam.step()
+            tick()
+            if (rate, step) == (0.5, 1):
+                break
+        else:
+            break
+    return rate
+""",
     "an else that continues an outer loop": f"""
 def train(model, optimizer):
     tries = iter(["first"])
@@ -104,7 +155,26 @@ def test_the_code_after_the_loop_gets_what_it_got_at_first(tmp_path, name, every
     assert not script.findings()
 
 
+def test_I38_a_returned_value_that_cannot_be_saved_stops_the_restart(tmp_path):
+    train = EXITS["a bare return"].replace("return", "return dict(loss=loss).values()")
+    script = Script(tmp_path, train + "train(model, optimizer)\ntick()")
+    assert script.attached(fail_after=7) is None
+    assert "<returned value> could not be restored" in script.refusal()
+
+
 HEALTHY = {
+    "a break that closes a generator": f"""
+def numbers():
+    try:
+        yield from range(9)
+    finally:
+        model[0].bias.data += 1
+for step in numbers():
+    {STEP}
+    if step == 5:
+        break
+result = model[0].bias.tolist()
+""",
     "a stop flag that is first a vector": f"""
 for step in range(9):
     {STEP}
