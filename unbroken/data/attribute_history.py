@@ -150,7 +150,9 @@ class AttributeHistory:
         for name in attributes.keys() | self._ids.keys():
             value = attributes.get(name, ABSENT)
             if name not in self.changed:
-                if type(value) in KINDS or name in self._ignored or is_of_process(name, value):
+                if type(value) in KINDS or name in self._ignored:
+                    continue
+                if is_of_process(name, value, is_fetched=name in self.fetched):
                     continue
                 is_loaded = name in self.replaced and type(value) not in SCALARS
                 if not is_loaded and self.is_initial(name, value) and not self._is_written(name):
@@ -275,11 +277,13 @@ def _is_empty(value: Any) -> bool:
     return isinstance(value, _GROWABLE) and not value
 
 
-def is_of_process(name: str, value: Any) -> bool:
+def is_of_process(name: str, value: Any, *, is_fetched: bool = True) -> bool:
     """Return True for a pid, or a float that is a statistic by its name or a time by its value.
 
-    Saving it would make two equal runs differ.
+    Saving it would make two equal runs differ. Only what fetches change is a statistic: the script
+    may set `time_mask_prob`.
     """
     if type(value) is float:
-        return bool(STATISTICS.search(name)) or abs(value - unix_time(SystemClock())) < _YEAR_S
+        is_statistic = is_fetched and bool(STATISTICS.search(name))
+        return is_statistic or abs(value - unix_time(SystemClock())) < _YEAR_S
     return type(value) is int and "pid" in name and value == os.getpid()

@@ -17,7 +17,7 @@ After a restart, this happens to an attribute that was left out:
 - The script loads a shard again, which also sets the attributes that change only along with it.
 - A DataLoader worker rebuilds its large data by loading the epoch from its start (`lacks_data`).
 - Any other attribute is compared with a saved fingerprint, and named if it differs. The restart
-  stops if no fetch can bring it back. That holds for a table whose entries change, and for large
+  stops if no fetch can bring it back. That holds for a table whose entries change, and for
   data or a transform that the script itself had changed.
 
 A fetch that opens a handle may change a setting too, as in `Client(self.options.pop("type"))`. Each
@@ -56,6 +56,7 @@ from unbroken.data.caches import CacheCheck
 from unbroken.data.fetch_watch import observe_fetches
 from unbroken.data.own_state import has_own_state
 from unbroken.data.summaries import fingerprint, is_collection, sample_fingerprint
+from unbroken.state.discovery.library_data import is_table_class
 from unbroken.state.discovery.origins import is_library_class
 from unbroken.state.packing import SCALARS, decode, encode, fill
 
@@ -373,8 +374,7 @@ class DatasetState:
             check = self._histories[key].caches.get(name)
             return check is not None and check.has_changed
         value = vars(self._objects[key]).get(name)
-        is_large = is_data(value) and not self._is_small(value, MAX_SCRIPT_BYTES)
-        return is_large or callable(value)
+        return is_data(value) or is_table_class(type(value)) or callable(value)
 
     def _history_of(self, owner: Any) -> AttributeHistory:
         if not self._is_worker and id(owner) in _histories:

@@ -9,9 +9,13 @@ What an object returns from its own `state_dict` is saved in addition.
 
 from __future__ import annotations
 
+import argparse
+import ctypes
 import warnings
 from collections.abc import Callable, Container, Iterator, Mapping
 from functools import cached_property
+from multiprocessing.sharedctypes import Synchronized
+from types import SimpleNamespace
 from typing import Any
 
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -29,6 +33,7 @@ Numbers = dict[str, float]
 "DistributedSampler 0.epoch".
 """
 
+_NAMESPACES = (argparse.Namespace, SimpleNamespace)
 _NO_OWNER = "others"
 _LOADER = "loader"
 
@@ -103,7 +108,9 @@ class OrderState:
             for value in vars(owner).values()
             if type(value) in KINDS
         )
-        return {*map(id, self._objects.values()), *map(id, generators)}
+        # The attributes of a namespace, such as the script's `args`, are not saved here.
+        saved = (one for one in self._objects.values() if type(one) not in _NAMESPACES)
+        return {*map(id, saved), *map(id, generators)}
 
     def leave_generators(self, is_saved: Callable[[Any], object]) -> None:
         """Drop those generators in globals, closures and containers that the caller saves."""
@@ -123,6 +130,8 @@ class OrderState:
             if self._has_attributes(key) and (changed := self._changed(key)) is not None
         }
         state = self._generators() | self._own_states(self._objects) | {"attributes": attributes}
+        if shared := {path: number.value for path, number in self._shared_numbers()}:
+            state["shared"] = shared
         return state | ({"dataset": dataset} if (dataset := self.dataset.read()) else {})
 
     def read_generators(self) -> dict[str, Any]:
@@ -163,6 +172,20 @@ class OrderState:
                 )
         return {"state_dicts": found} if found else {}
 
+    def _shared_numbers(self) -> Iterator[tuple[str, Any]]:
+        """Yield the `multiprocessing.Value`s with which a script tells the workers its stage.
+
+        Those of a stream are left to `epoch_counters`, because its workers change them too.
+        """
+        if isinstance(self._dataset, IterableDataset):
+            return
+        for key, owner in self._objects.items():
+            for name, value in vars(owner).items():
+                # A worker that is killed may hold the lock.
+                number = value.get_obj() if type(value) is Synchronized else value
+                if issubclass(type(number), ctypes._SimpleCData) and type(number.value) in SCALARS:
+                    yield f"{key}.{name}", number
+
     def _generators(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key, owner in self._objects.items():
@@ -196,6 +219,8 @@ class OrderState:
             self.dataset.write(
                 saved.get("dataset", b""), only_scalars=is_resplit, is_early=is_early
             )
+            for path, number in self._shared_numbers():
+                number.value = saved.get("shared", {}).get(path, number.value)
         for key, owner in self._objects.items():
             if key in saved.get("attributes", {}):
                 self._write_attributes(

@@ -126,7 +126,10 @@ class Capture:
             trackers = (one for one in LOADERS.trackers.values() if one.spans_steps)
             return any(one.loader.dataset is getattr(value, "_dataset", None) for one in trackers)
         is_coroutine = type(value) is Cursor and value.was_sent
-        return is_coroutine or path in self.too_deep or kind_of(value) is Kind.OPTIMIZER
+        is_schedule = ".lr_lambdas[" in path
+        return (
+            is_coroutine or is_schedule or path in self.too_deep or kind_of(value) is Kind.OPTIMIZER
+        )
 
     def has_iterator(self, iterator: Any) -> bool:
         """Return True if this plain iterator is older than the capture, or needs no cursor."""

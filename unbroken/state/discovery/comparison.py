@@ -87,7 +87,7 @@ class Comparison:
                 return self.has_equal_pairs(_by_name(attributes), _by_name(others))
             case ["state" | "optimizer" | "parts" as kind, *_, state], [other_kind, *_, other]:
                 return kind == other_kind and self.is_equal(state, other)
-            case ["packed" | "inline" | "bytearray" | "generator", *_], _:
+            case ["packed" | "inline" | "bytearray" | "generator" | "partial", *_], _:
                 return _has_equal_bits(saved, now)
         # A view has its tensor's values. Functions, loaders and copies of the model are built from
         # the process's own objects.

@@ -6,6 +6,7 @@ code before its training. No code that a snapshot names is imported or called.
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from collections import deque
@@ -145,7 +146,8 @@ class Decoder:
             case ["parts", parts]:
                 value = library_data.build(self.value(parts, ABSENT))
                 return library_data.fill(live, value) if self._claim(live, type(value)) else value
-            case ["function", *_] if type(live) is FunctionType and not self._is_of_set_up(live):
+            # The restart may have made it again. But a scheduler of the set-up has another lambda.
+            case ["function", *place] if self._is_remade(live, place):
                 return live
             case ["function", *place]:
                 if (function := functions.function_at(*place)) is None:
@@ -160,7 +162,11 @@ class Decoder:
                 return code
             case ["method", owner, *address] if function := functions.code_at(*address):
                 return MethodType(function, self.value(owner, ABSENT))
-            case ["code" | "method", *_] if callable(live) and not self._is_of_set_up(live):
+            case ["partial", args, keywords, *address] if function := functions.code_at(*address):
+                return functools.partial(function, *args, **keywords)
+            case ["code" | "method" | "partial", *_] if callable(live) and not self._is_of_set_up(
+                live
+            ):
                 return live  # its module is not imported yet
             case ["exhausted"]:
                 return iter(())
@@ -185,6 +191,12 @@ class Decoder:
                 live.load_state_dict(self.value(state, ABSENT))
                 return live
         raise Missing
+
+    def _is_remade(self, live: Any, place: list[Any]) -> bool:
+        """Return True for a function that is not the set-up's, unless it is surely another one."""
+        if type(live) is not FunctionType or self._is_of_set_up(live):
+            return False
+        return functions.place_of(live) == place or functions.function_at(*place) is None
 
     def _class(self, name: str, live: Any) -> Any:
         """Like `class_named`, but also for a class that the set-up has defined in a function."""

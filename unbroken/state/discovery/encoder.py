@@ -139,6 +139,9 @@ class Encoder:
                 return ["function", *place]
             case Kind.CODE if address := functions.address_of(value):
                 return ["code", *address]
+            case Kind.CODE if cls is functools.partial and _binds_scalars(value):
+                address = functions.address_of(value.func)
+                return address and ["partial", list(value.args), value.keywords, *address]
             case Kind.CODE if cls is MethodType and self.graph.path_of(value.__self__):
                 address = functions.address_of(value.__func__)
                 return address and ["method", self.value(path, value.__self__), *address]
@@ -315,6 +318,10 @@ def is_exhausted(iterator: Any) -> bool:
     that Gymnasium's environments keep.
     """
     return type(iterator).__module__ == "builtins" and operator.length_hint(iterator, 1) == 0
+
+
+def _binds_scalars(function: functools.partial[Any]) -> bool:
+    return are_plain([*function.args, *function.keywords.values()]) and not vars(function)
 
 
 def _known(path: str, value: Any) -> list[Any]:

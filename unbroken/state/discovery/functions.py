@@ -21,7 +21,10 @@ import torch
 
 from unbroken.state.discovery.origins import is_from_project, module_name
 
-_COMPUTING = ("math.", "torch._C._nn.", "torch.autograd.grad_mode.", "torch.nn.", "torch.optim.")
+_COMPUTING = (
+    *("math.", "torch._C._nn.", "torch.autograd.grad_mode.", "torch.nn.", "torch.optim."),
+    "transformers.optimization.",
+)
 """A snapshot may name the project's code, torch's operators and the code of these modules. It must
 not be able to hand the script a function such as `os.system`.
 """

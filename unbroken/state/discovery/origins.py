@@ -189,6 +189,12 @@ def reassigned_by_model_library(kind: type) -> frozenset[str]:
 
 
 @functools.lru_cache(maxsize=4096)
+def assigned_by_project(kind: type) -> frozenset[str]:
+    """Return the attributes that the user's classes among `kind` and its bases assign."""
+    return frozenset().union(*map(_assigned_by, filter(is_from_project, kind.__mro__)))
+
+
+@functools.lru_cache(maxsize=4096)
 def reassigned_by(kind: type) -> frozenset[str]:
     """Return the attributes that a class's own methods, other than `__init__`, assign."""
     methods = (

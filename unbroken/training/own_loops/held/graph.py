@@ -239,6 +239,13 @@ class HeldGraph(ObjectGraph):
             and (type(value) is nn.Parameter or type(value).__module__.startswith("torch.optim."))
             and not issubclass(type(value), LRScheduler)
         }
+        # The script's own optimizers, which a library may have wrapped.
+        self.taggable |= {
+            self.register(f":optimizer{key} {name}", member): member
+            for key, optimizer in parts.optimizers.items()
+            for name, member in members(optimizer).items()
+            if self.is_from_project(type(member))
+        }
         self.owners |= dict.fromkeys(self.taggable, Owner(":tags", is_in_model=True))
         self.taggable |= {
             path: value

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from torch.optim import Optimizer
+
 from unbroken.state.discovery import entries, origins
 
 _OF_LIBRARIES = ("_", "ds_", "grad_sample", "main_grad", "summed_grad")
@@ -20,8 +22,13 @@ _OF_LIBRARIES = ("_", "ds_", "grad_sample", "main_grad", "summed_grad")
 
 def tags_of(value: Any) -> dict[str, Any]:
     """Return those attributes of a library's object that no library has put there."""
-    found = {name: one for name, one in vars(value).items() if not name.startswith(_OF_LIBRARIES)}
     cls: Any = type(value)
+    own = origins.assigned_by_project(cls) if issubclass(cls, Optimizer) else ()
+    found = {
+        name: one
+        for name, one in vars(value).items()
+        if name in own or not name.startswith(_OF_LIBRARIES)
+    }
     return {name: one for name, one in found.items() if name not in origins.library_attributes(cls)}
 
 
