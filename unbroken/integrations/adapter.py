@@ -53,6 +53,7 @@ from unbroken.data.batch_size import num_samples
 from unbroken.data.failed import loaded
 from unbroken.data.kept_batch import KeptBatch
 from unbroken.data.split import SplitChange
+from unbroken.integrations.hook_changes import require_steppers
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.leaving_loops import NextOwnSave, watch_next_save
 from unbroken.integrations.library_changes import fits_libraries, live_objects
@@ -458,6 +459,8 @@ class Adapter:
         """
         if not self.loop_phase.has_started:
             self.rewind()
+            if self.is_resumed and self.own_loop.is_trained:
+                require_steppers(self.own_loop.rank_state)
             self.loop_phase = LoopPhase.BETWEEN_STEPS
             self.own_loop.enter()
 

@@ -37,7 +37,13 @@ from unbroken.integrations.best_model import BestFiles, keep_best_option, restor
 from unbroken.integrations.hooks import do_nothing, has_user_hooks
 from unbroken.integrations.huggingface.kept_batch import TrainerBatch
 from unbroken.integrations.huggingface.own_checkpoint import save_own_checkpoint
-from unbroken.integrations.huggingface.state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
+from unbroken.integrations.huggingface.state import (
+    SAVED_BY_NAME,
+    WRAPPED,
+    Progress,
+    RankPart,
+    hook_changes,
+)
 from unbroken.integrations.huggingface.step_end import STEP_END, StepEnd, is_long
 from unbroken.integrations.leaving import is_leaving, save_and_exit
 from unbroken.integrations.plain_values import as_json
@@ -83,6 +89,7 @@ class TrainerLoop(Adapter):
         self._extras = extras
         self._progress = Progress(trainer)
         self._own = RankPart(trainer)
+        self._changes = hook_changes(trainer)
         self._best_files = BestFiles(
             lambda: [trainer.state.best_model_checkpoint] if trainer.args.should_save else []
         )
@@ -148,11 +155,12 @@ class TrainerLoop(Adapter):
         }
 
     def rank_state(self) -> dict[str, Any]:
-        return self._own.state() | self._best_files.state()
+        return self._own.state() | self._best_files.state() | self._changes.state()
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         self._own.restore(saved)
         self._best_files.restore(saved)
+        self._changes.restore(saved)
         self._progress.finish_restore()
 
     def _after_hooks(self) -> None:

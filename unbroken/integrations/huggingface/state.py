@@ -15,6 +15,7 @@ from typing import Any
 
 from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.core.limits import MAX_DEPTH
+from unbroken.integrations.hook_changes import HookChanges
 from unbroken.integrations.object_values import ObjectCodec
 from unbroken.integrations.plain_values import (
     as_json,
@@ -290,6 +291,15 @@ class RankPart:
         _assign(callback, with_live(stored_copy(stored), read_live, self._objects, label))
 
 
+def hook_changes(trainer: Any) -> HookChanges:
+    """Start to follow the intervals in the Trainer's state, its optimizer and its scheduler."""
+    return HookChanges(
+        {"state": trainer.state},
+        (*COUNTED, "best_model_checkpoint", "max_steps"),
+        lambda: {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler},
+    )
+
+
 def _assign(callback: Any, attributes: Mapping[str, Any]) -> None:
     for name, value in attributes.items():
         setattr(callback, name, value)
@@ -338,4 +348,4 @@ def _is_json(value: Any, depth: int = 0) -> bool:
 
 
 def _text(value: Any) -> str:
-    return json.dumps(as_json(value), sort_keys=True)
+    return json.dumps(as_json(value))

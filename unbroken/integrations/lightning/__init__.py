@@ -82,6 +82,7 @@ from unbroken.integrations.lightning.state import (  # noqa: E402
     Progress,
     RankPart,
     create_validation_loaders,
+    hook_changes,
 )
 
 __all__ = ["UnbrokenCallback"]
@@ -187,10 +188,6 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
         if self._loop is not None:
             self._loop.dumped(milestone=self._milestones)
 
-    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        if self._loop is not None:
-            self._loop.boundary(last=True)
-
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         if self._loop is not None:
             self._loop.leave(exception)
@@ -244,6 +241,7 @@ class FittedLoop(Adapter):
         self._skipped_step = SkippedStep(trainer, self._skipped)
         self.batch = LightningBatch(trainer, self.exit_stack)
         self.has_no_run = False
+        self._is_later_fit = trainer.current_epoch > 0
         self._is_running = False
         self._is_resuming = False
         """Whether the run is resumed, and its first batch has not come yet."""
@@ -304,6 +302,7 @@ class FittedLoop(Adapter):
         self._own = RankPart(trainer)
         self._early_stoppers = builtin.EarlyStoppers(trainer)
         self._models = OwnModels(trainer, self._own.objects.stored_modules)
+        self._changes = hook_changes(trainer)
         (loader,) = self._fit._combined_loader.flattened
         is_fsdp = "FSDPStrategy" in _classes(trainer.strategy)
         setup = TrainingSetup(
@@ -343,6 +342,7 @@ class FittedLoop(Adapter):
 
     def rank_state(self) -> dict[str, Any]:
         state: dict[str, Any] = {"own": self._own.state(), **self._best_files.state()}
+        state |= self._changes.state()
         if self.trainer.reload_dataloaders_every_n_epochs:
             state["validation_of"] = float(self._validation._last_val_dl_reload_epoch)
         if counts := self._restored_counts or self._validation_counts():
@@ -362,6 +362,7 @@ class FittedLoop(Adapter):
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         self._own.restore(saved["own"], self._without_dirpath)
         self._best_files.restore(saved)
+        self._changes.restore(saved)
         # Another split cannot continue an accumulation.
         if "pending_gradients" in saved and self.own_loop.split_change is None:
             restore_gradients(self.trainer.optimizers, saved["pending_gradients"])
@@ -473,7 +474,7 @@ class FittedLoop(Adapter):
             self.resume_order.restore_loader()
         if change is not None:
             self._progress.resplit(change, is_kept=self.batch.has_plan)
-        if self._progress.is_mid and self._has_start_hooks():
+        if self._has_start_hooks():
             self.resume_order.remember()
         if self._progress.is_mid:
             # The start hooks run again, and would log at the restored step, as LearningRateMonitor
@@ -507,6 +508,8 @@ class FittedLoop(Adapter):
             self._progress.enter()
             self._own.enter(saved["own"], self.own_loop.split_change)
             self._models.begin(is_mid=True)
+        else:
+            self._own.restore_metrics(saved["own"], self.own_loop.split_change)
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         limit = self.trainer.limit_train_batches
@@ -561,7 +564,8 @@ class FittedLoop(Adapter):
         """Whether this start continues the first snapshot of a run that began, after epoch 0, from
         Lightning's own checkpoint.
         """
-        return self._is_resuming and not self.own_loop.is_trained and self._progress.epoch > 0
+        is_first_snapshot = self._is_resuming and not self.own_loop.is_trained
+        return is_first_snapshot and self._progress.epoch > 0 and not self._is_later_fit
 
     # -- in place of Lightning's own ---------------------------------------------------------------
 
@@ -599,14 +603,26 @@ class FittedLoop(Adapter):
         with builtin.keeping_momenta(self.trainer):
             self._open_and_position()
             self.original["run"]()
-        if self._is_resuming and not self.loop_phase.has_started:  # the run was finished already
-            REPEATING.clear()
-            self._own.finish_restore(self.own_loop.rank_state["own"])
-            self.own_loop.settle()
-            self._save_if_leaving(is_finished=True)
-            restore_for_lightning(self.trainer, self.own_loop, self._models, self._best_files)
-            self.resume_order.restore_generators()  # the code after `fit` may draw from them
-            builtin.finalize_finished(self.trainer)
+            if self._is_resuming and not self.loop_phase.has_started:
+                self._end_finished()
+
+    def _end_finished(self) -> None:
+        """Call the hooks around a training that was finished already. Lightning skips them.
+
+        `on_train_end` may make the final model, and needs what `on_train_start` creates.
+        """
+        REPEATING.set()
+        self.exit_stack.callback(REPEATING.clear)
+        self._fit.on_run_start()
+        self.rewind()
+        self._models.begin(is_mid=self._progress.is_mid)
+        self._own.restore_metrics(self.own_loop.rank_state["own"], self.own_loop.split_change)
+        self._save_if_leaving(is_finished=True)
+        self._progress.count_cut_epoch()
+        restore_for_lightning(self.trainer, self.own_loop, self._models, self._best_files)
+        self.resume_order.restore_generators()  # the code after `fit` may draw from them
+        builtin.prepare_end(self.trainer)
+        self.original["on_run_end"]()
 
     def _open_and_position(self) -> None:
         """Open the run before Lightning's loop starts, and create the loader of the saved epoch."""
@@ -760,10 +776,8 @@ class FittedLoop(Adapter):
     def _training_ends(self) -> None:
         self._end_last_step()
         self._save_if_leaving(is_finished=True)
-        # Save before callbacks such as weight averaging change the weights. A restart runs them
-        # again.
-        if builtin.finalizers(self.trainer):
-            self.boundary(last=True)
+        # Save before hooks such as weight averaging change the weights. A restart runs them again.
+        self.boundary(last=True)
         if self.is_resumed:
             restore_for_lightning(self.trainer, self.own_loop, self._models, self._best_files)
         self.original["on_run_end"]()

@@ -37,23 +37,15 @@ def uses_leftover_gradients(trainer: Any) -> bool:
     return bool(_of_kind(trainer, _SWA))
 
 
-def finalizers(trainer: Any) -> list[Any]:
-    """Return the callbacks whose `on_train_end` turns the training state into the final model.
-
-    Checkpoints hold the state before that.
-    """
-    return _of_kind(trainer, _SWA, _PRUNING, "WeightAveraging")
+def prepare_end(trainer: Any) -> None:
+    """Prepare for `on_train_end` in a run that was restored after its last step."""
+    for swa in _of_kind(trainer, _SWA):  # it notes this when its last epoch starts
+        vars(swa).setdefault("_accumulate_grad_batches", trainer.accumulate_grad_batches)
 
 
-def finalize_finished(trainer: Any) -> None:
-    """Produce the final model of a run that was restored after its last step.
-
-    Lightning calls no training hooks then.
-    """
-    for callback in finalizers(trainer):
-        # With BatchNorm, the averaged weights were already put in for the last epoch.
-        if not _is(callback, _SWA) or not callback._model_contains_batch_norm:
-            callback.on_train_end(trainer, trainer.lightning_module)
+def replaces_scheduler(trainer: Any) -> bool:
+    """Return True if a callback puts its own scheduler in place, and saves it."""
+    return bool(_of_kind(trainer, _SWA))
 
 
 @contextmanager

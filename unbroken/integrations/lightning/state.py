@@ -23,6 +23,7 @@ from torch import nn
 from unbroken.core.errors import LayoutMismatch, SaveWarning
 from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.data.split import SplitChange
+from unbroken.integrations.hook_changes import HookChanges
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.lightning import callbacks as builtin
 from unbroken.integrations.object_values import ObjectCodec
@@ -225,6 +226,12 @@ class Progress:
             ):
                 counted.total.completed = min(counted.total.completed, loop.max_steps - 1)
 
+    def count_cut_epoch(self) -> None:
+        """Count the epoch in which a finished run has ended, as Lightning did."""
+        if self.is_mid:
+            self._fit.epoch_progress.increment_processed()
+            self._fit.epoch_progress.increment_completed()
+
     def enter(self) -> None:
         """Set Lightning's counters to the saved position."""
         saved = self._saved
@@ -424,14 +431,19 @@ class RankPart:
         With another number of processes, the per-rank sums start again.
         """
         saved = saved["cut"] or saved
+        self.restore_metrics(saved, change)
+        if change is None or not change.is_resized:
+            for key, logged in saved["logged"].items():
+                restore_value(f"the logged value {key}", partial(self._log_again, key, logged))
+        self._show(saved["shown"])
+
+    def restore_metrics(self, saved: Mapping[str, Any], change: SplitChange | None) -> None:
+        """Restore the module's torchmetrics, which may outlast an epoch, as a best score does."""
         if change is not None and change.is_resized:
-            saved = {**saved, "metrics": {}, "logged": {}}
+            return
         for name, metric in metrics_of(self._module):
             if name in saved["metrics"]:
                 restore_value(f"the metric {name}", partial(_put, metric, saved["metrics"][name]))
-        for key, logged in saved["logged"].items():
-            restore_value(f"the logged value {key}", partial(self._log_again, key, logged))
-        self._show(saved["shown"])
 
     def _log_again(self, key: str, logged: Mapping[str, Any]) -> None:
         results = self._trainer.fit_loop.epoch_loop._results
@@ -628,6 +640,24 @@ class OwnModels:
                 }
                 alike[key] += 1
         return found
+
+
+def hook_changes(trainer: Any) -> HookChanges:
+    """Start to follow the Trainer's settings, optimizers and schedulers."""
+    has_own_scheduler = builtin.replaces_scheduler(trainer)
+
+    def steppers() -> dict[str, Any]:
+        configs = () if has_own_scheduler else trainer.lr_scheduler_configs
+        return {f"optimizer {i}": one for i, one in enumerate(trainer.optimizers)} | {
+            f"scheduler {i}": config.scheduler for i, config in enumerate(configs)
+        }
+
+    left_out = {"should_stop", "accumulate_grad_batches", "max_batches"}
+    if trainer.reload_dataloaders_every_n_epochs:  # each new loader gives it
+        left_out.add("val_check_batch")
+    fit = trainer.fit_loop
+    owners = {"trainer": trainer, "fit_loop": fit, "epoch_loop": fit.epoch_loop}
+    return HookChanges(owners, left_out, steppers)
 
 
 def create_validation_loaders(trainer: Any, epoch: int) -> None:

@@ -23,8 +23,9 @@ HIDDEN = {
         "",
     ),
     "counter in the environment": (
-        "import os; os.environ['HIDDEN'] = ''",
-        "len(os.environ.__setitem__('HIDDEN', os.environ['HIDDEN'] + 'x') or os.environ['HIDDEN'])",
+        # A variable that the script names as such would be saved.
+        "import os; NAME = 'hidden'.upper(); os.environ[NAME] = ''",
+        "len(os.environ.__setitem__(NAME, os.environ[NAME] + 'x') or os.environ[NAME])",
         "",
     ),
     "cache in C": (
