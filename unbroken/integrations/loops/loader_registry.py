@@ -45,13 +45,11 @@ class LoaderRegistry(FetchState):
 
     Attributes:
         trackers: The tracker of each loader, by the loader's id.
-        path_of: Returns the path of an object that is saved with the loop's variables, or None.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.trackers: dict[int, LoaderTracker] = {}
-        self.path_of: Callable[[Any], str | None] = lambda _: None
         self._patches: dict[Any, Patch] = {}
         self._owner_pid = 0
 

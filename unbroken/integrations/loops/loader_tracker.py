@@ -97,6 +97,7 @@ class FetchState:
         step: The number of the step in progress.
         is_quiet: That step is one of the short steps that are not journalled singly, so its batches
             get no digest.
+        path_of: Returns the path of an object that is saved with the loop's variables, or None.
     """
 
     def __init__(self) -> None:
@@ -107,6 +108,7 @@ class FetchState:
         self.digest = ""
         self.samples = self.num_fetches = self.step = 0
         self.mismatch: Finding | None = None
+        self.path_of: Callable[[Any], str | None] = lambda _: None
 
     def take_step_batches(self) -> tuple[str, int]:
         """Return and reset `digest` and `samples`. Call at the end of each step."""
