@@ -245,6 +245,8 @@ class FittedLoop(Adapter):
         self._is_running = False
         self._is_resuming = False
         """Whether the run is resumed, and its first batch has not come yet."""
+        self._is_finished = False
+        """Whether the restored run has nothing left to train."""
         self._was_paused = False
         self._is_saving = False
         self._engine: Any = None
@@ -506,8 +508,9 @@ class FittedLoop(Adapter):
                 create_validation_loaders(self.trainer, int(epoch))
         if self._progress.is_mid:
             self._progress.enter()
-            self._own.enter(saved["own"], self.own_loop.split_change)
             self._models.begin(is_mid=True)
+        if self._progress.is_mid and not self._is_finished:
+            self._own.enter(saved["own"], self.own_loop.split_change)
         else:
             self._own.restore_metrics(saved["own"], self.own_loop.split_change)
 
@@ -611,12 +614,12 @@ class FittedLoop(Adapter):
 
         `on_train_end` may make the final model, and needs what `on_train_start` creates.
         """
+        self._is_finished = True
         REPEATING.set()
         self.exit_stack.callback(REPEATING.clear)
         self._fit.on_run_start()
         self.rewind()
         self._models.begin(is_mid=self._progress.is_mid)
-        self._own.restore_metrics(self.own_loop.rank_state["own"], self.own_loop.split_change)
         self._save_if_leaving(is_finished=True)
         self._progress.count_cut_epoch()
         restore_for_lightning(self.trainer, self.own_loop, self._models, self._best_files)
