@@ -7,7 +7,7 @@ keeps one for each metric.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Hashable
 
 Entry = tuple[Hashable, int, Hashable]
@@ -21,7 +21,8 @@ class LoggedValues:
     script may count its steps from 0 in each epoch. So only the values after the snapshot can come
     again, and the repeats end for all series as soon as one of these happens:
 
-    - The log's last value comes again.
+    - The log's last value has come again as often as the log has it. For example, the Trainer logs
+      `train/epoch` before and after an evaluation, and only the second one ends the repeats.
     - A series goes past its last logged step.
     - A series that has used each step once goes back to a lower step.
     - A series that reuses its steps has a new value at one of them.
@@ -41,10 +42,15 @@ class LoggedValues:
         self._last_step: dict[Hashable, int] = {}
         self._at_snapshot: dict[Hashable, Entry] = {}
         self._end: Entry | None = None
+        self._times_left: Counter[Entry] = Counter()
 
     def add(self, series: Hashable, step: int, value: Hashable) -> None:
         """Take in a value of an earlier start. Call in the order of the log."""
+        # Without a snapshot's position, only the last step is known to come again.
+        if self._end is not None and self._end[1] != step:
+            self._times_left.clear()
         self._end = series, step, value
+        self._times_left[self._end] += 1
         self._entries.append(self._end)
         self.length += 1
         if step in self._values[series]:
@@ -58,6 +64,7 @@ class LoggedValues:
             return
         self._values.clear()
         self._last_step.clear()
+        self._times_left = Counter(entries[position:])
         # A trainer logs some values again when it resumes, such as its hyperparameters.
         self._at_snapshot = {entry[0]: entry for entry in entries[:position]}
         for series, step, value in entries[position:]:
@@ -87,6 +94,8 @@ class LoggedValues:
             has_begun_again = step < self._last_step.get(series, step)
             is_past = has_begun_again or (step not in steps and step > max(steps))
         self._last_step[series] = step
-        if is_past or (series, step, value) == self._end:
+        entry = series, step, value
+        self._times_left[entry] -= 1
+        if is_past or (entry == self._end and self._times_left[entry] <= 0):
             self._values.clear()
         return step in steps and not is_past

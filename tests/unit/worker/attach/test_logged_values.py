@@ -3,7 +3,7 @@
 import csv
 import time
 from functools import partial
-from itertools import count
+from itertools import combinations, count
 from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
@@ -49,6 +49,36 @@ def test_values_after_a_lost_buffer_are_not_taken_for_those_of_the_epoch_before(
     logged.resume_at(6)
     assert not any(logged.is_repeat("loss", step, 0.5) for step in (2, 3, 0))
     assert logged.position == 7
+
+
+def trainers_log(step):
+    rows = [("loss", step, 1 / step), ("epoch", step, step / 4)]
+    return rows + ([("eval", step, 2 / step), ("epoch", step, step / 4)] if step % 2 == 0 else [])
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        [entry for step in range(1, 6) for entry in trainers_log(step)],
+        [(tag, step % 2, 0.1) for step in range(8) for tag in ("rate", "decay")],
+    ],
+    ids=["in one step", "in each epoch"],
+)
+def test_a_last_value_that_the_log_has_twice_ends_the_repeats_at_its_second_time(values):
+    for resumed_at, killed_at in combinations(range(len(values) + 1), 2):
+        if resumed_at and values[resumed_at][1] == values[resumed_at - 1][1]:
+            continue  # a snapshot is between two steps
+        logged = LoggedValues()
+        for entry in values[:killed_at]:
+            logged.add(*entry)
+        logged.resume_at(resumed_at)
+        new = [entry for entry in values[resumed_at:] if not logged.is_repeat(*entry)]
+        assert new == values[killed_at:], (resumed_at, killed_at)
+
+
+def test_a_metric_without_a_position_may_be_logged_twice_in_its_last_step():
+    values = [("epoch", step, step / 4) for step in (1, 2, 2, 3, 4, 4, 5)]
+    assert after_restart(values, 3, 6) == values
 
 
 class CsvLog:
