@@ -19,7 +19,7 @@ import functools
 import io
 import itertools
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -214,10 +214,35 @@ def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
         # In a training, an equal value may be that of a new step.
         files = job_files()
         is_repeated = files is not None and files.phase in REPEATED_CODE
-        if is_repeated and digest(summary.SerializeToString()) in logged.without_step:
+        if is_repeated and _digest_of(summary) in logged.without_step:
             return True
         logged.count_new(len(summary.value))
         return False
+
+
+def _digest_of(summary: Any) -> Hashable:
+    """Return a digest that an equal summary has in every process.
+
+    The hyperparameters are a serialized protobuf map, whose order differs between processes.
+    """
+    if [one.tag for one in summary.value] != ["_hparams_/session_start_info"]:
+        return digest(summary.SerializeToString())
+    return _fields(summary.value[0].metadata.plugin_data.content, depth=2)
+
+
+def _fields(message: bytes | int, depth: int) -> Hashable:
+    """Return the set of a serialized message's fields, and likewise of the messages in them.
+
+    It needs no schema, of which TensorBoard and tensorboardX each have their own.
+    """
+    if not depth or not isinstance(message, bytes):
+        return message
+    # The imports are here because only a script that writes events is sure to have protobuf.
+    from google.protobuf.empty_pb2 import Empty  # type: ignore[import-untyped]
+    from google.protobuf.unknown_fields import UnknownFieldSet  # type: ignore[import-untyped]
+
+    fields = UnknownFieldSet(Empty.FromString(message))
+    return frozenset((one.field_number, _fields(one.data, depth - 1)) for one in fields)
 
 
 def _remember_rank(writer: Any) -> None:
@@ -260,7 +285,7 @@ def _earlier_events(folder: str, event_class: Any) -> LoggedValues:
     files = sorted(filter(None, files), key=lambda events: events[0].wall_time)
     for event in itertools.chain.from_iterable(files):
         if event.step == 0 and event.summary.value:
-            logged.without_step.add(digest(event.summary.SerializeToString()))
+            logged.without_step.add(_digest_of(event.summary))
         for value in event.summary.value:
             logged.add(value.tag, event.step, value.simple_value)
     return logged

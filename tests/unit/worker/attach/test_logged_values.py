@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from lightning.fabric.loggers.csv_logs import _ExperimentWriter
+from tensorboard.plugins.hparams.plugin_data_pb2 import HParamsPluginData, SessionStartInfo
 from tensorboard.summary.writer import event_file_writer
 from torch.utils.tensorboard import summary, writer
 
@@ -136,3 +137,36 @@ def test_a_log_that_is_resumed_around_its_first_epochs_end_has_each_value_once(
                 log.log((step - 1) % 4, step)
             found = log.close()
     assert found == [(step % 4, step + 1) for step in range(12)]
+
+
+def hyperparameters(**settings):
+    """Return TensorBoard's record of the settings, with its map serialized in the given order."""
+    record = summary.hparams(settings, {})[1]
+    entries = [
+        SessionStartInfo(hparams={name: {"number_value": one}}) for name, one in settings.items()
+    ]
+    info = b"".join(entry.SerializeToString() for entry in entries)
+    field = HParamsPluginData.SESSION_START_INFO_FIELD_NUMBER << 3 | 2
+    record.value[0].metadata.plugin_data.content = bytes([field, len(info)]) + info
+    return record
+
+
+@pytest.mark.parametrize(
+    ("later", "num_records"), [({"decay": 2, "rate": 1}, 1), ({"rate": 2, "decay": 1}, 2)], ids=str
+)
+def test_hyperparameters_are_recorded_again_only_if_they_have_changed(
+    tmp_path, monkeypatch, later, num_records
+):
+    monkeypatch.chdir(tmp_path)
+    job = RecordedJob(tmp_path)
+    for first, settings in ((0, {"rate": 1, "decay": 2}), (2, later)):
+        made = SimpleNamespace(earlier=[] if first else None, keep=bool)
+        monkeypatch.setattr(log_files, "choice", lambda *_, made=made: made)
+        with job.start():
+            log = EventLog("logs")
+            log._writer.add_summary(hyperparameters(**settings))
+            job.train(first)
+            for step in job.steps(first + 2):
+                log.log(step, step)
+            found = log.close()
+    assert [step for step, _ in found].count(0) == num_records
