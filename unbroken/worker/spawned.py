@@ -22,6 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, cast
@@ -201,12 +202,19 @@ def _fail_with_ranks(spawn: Any, is_attached: bool) -> None:
     """
     join = spawn.ProcessContext.join
 
-    def join_or_exit(*args: Any, **kwargs: Any) -> Any:
+    def join_or_exit(
+        context: Any, timeout: float | None = None, grace_period: float | None = None
+    ) -> Any:
+        if (killed := _wait_for_killed_rank(context, timeout)) is not None:
+            _tell_exit(killed)
+            # By default, torch sends SIGTERM and waits 30 s. Our handler would use them up, because
+            # it waits for the end of a step, and a collective of NCCL waits for the dead rank.
+            grace_period = grace_period or 0
         try:
-            return join(*args, **kwargs)
+            return join(context, 0, grace_period)
         except spawn.ProcessExitedException as error:
-            if group_rank() is None:
-                tell(RankExited(error.error_index, error.exit_code, error.error_pid))
+            if killed is None:
+                _tell_exit(RankExited(error.error_index, error.exit_code, error.error_pid))
             if not is_attached:
                 raise
             # The script may catch a rank's own `sys.exit(n)`. Our exits leave an error file.
@@ -219,6 +227,25 @@ def _fail_with_ranks(spawn: Any, is_attached: bool) -> None:
             exit_without_unwinding(report_exit(1))
 
     Patch(declared.SPAWNED_RANKS, spawn.ProcessContext, join=join_or_exit)
+
+
+def _wait_for_killed_rank(context: Any, timeout: float | None) -> RankExited | None:
+    """Wait until any rank exits, and return one that a signal has killed, or None.
+
+    A stop signal does not count, because the other ranks may be saving.
+    """
+    ready = wait(list(context.sentinels), timeout) if context.sentinels else []
+    for index in map(context.sentinels.get, ready):
+        process = context.processes[index]
+        process.join()
+        if process.exitcode < 0 and -process.exitcode not in stop_signals():
+            return RankExited(index, process.exitcode, process.pid)
+    return None
+
+
+def _tell_exit(end: RankExited) -> None:
+    if group_rank() is None:  # the children of a rank are only its helpers
+        tell(end)
 
 
 def _forward_stop_signals(ranks: list[BaseProcess]) -> None:
