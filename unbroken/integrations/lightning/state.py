@@ -652,9 +652,8 @@ def hook_changes(trainer: Any) -> HookChanges:
             f"scheduler {i}": config.scheduler for i, config in enumerate(configs)
         }
 
-    left_out = {"should_stop", "accumulate_grad_batches", "max_batches"}
-    if trainer.reload_dataloaders_every_n_epochs:  # each new loader gives it
-        left_out.add("val_check_batch")
+    # `Progress` saves the first two, and each start computes the others from its loader.
+    left_out = {"should_stop", "accumulate_grad_batches", "max_batches", "val_check_batch"}
     fit = trainer.fit_loop
     owners = {"trainer": trainer, "fit_loop": fit, "epoch_loop": fit.epoch_loop}
     return HookChanges(owners, left_out, steppers)
