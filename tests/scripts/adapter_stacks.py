@@ -423,8 +423,9 @@ def wait_for_a_kill(folder, first):
     """Show this process from its `first` forward pass on. Two steps later, wait."""
 
     def count():
-        passes = int(os.environ.get("PASSES", "0")) + 1  # a restart would restore a variable
-        os.environ["PASSES"] = str(passes)
+        # A restart would restore a variable, or one of the environment whose name stands here.
+        passes = int(os.environ.get("passes".upper(), "0")) + 1
+        os.environ["passes".upper()] = str(passes)
         if passes == first:
             (folder / "pid.new").write_text(str(os.getpid()))
             (folder / "pid.new").rename(folder / "pid")
@@ -445,13 +446,15 @@ def make_steps_quiet():
     from unbroken.training.snapshots.memory_schedule import MemorySchedule
 
     def count():
-        os.environ["QUIET_PASSES"] = str(int(os.environ["QUIET_PASSES"]) + 1)
+        os.environ["quiet_passes".upper()] = str(int(os.environ["quiet_passes".upper()]) + 1)
 
     def can_afford(*_, **__):
-        step = int(os.environ["QUIET_PASSES"]) // 2
-        return step in QUIET_SNAPSHOTS and os.environ.setdefault("SNAPSHOT", str(step)) == str(step)
+        step = int(os.environ["quiet_passes".upper()]) // 2
+        return step in QUIET_SNAPSHOTS and os.environ.setdefault(
+            "snapshot".upper(), str(step)
+        ) == str(step)
 
-    os.environ |= {"UNBROKEN_LOSE_AT_MOST": "1h", "QUIET_PASSES": "0"}
+    os.environ |= {"UNBROKEN_LOSE_AT_MOST": "1h", "quiet_passes".upper(): "0"}
     on_forward.append(count)
     patches = pytest.MonkeyPatch()
     meet_every(patches, len(QUIET_SNAPSHOTS))

@@ -31,8 +31,8 @@ DDP_TIMEOUT = timedelta(seconds=15)
 
 
 def steps_done() -> int:
-    """Count the steps of this process. A restart would restore a variable."""
-    return int(os.environ.get("STEPS_DONE", "0"))
+    """Count the steps of this process, under a computed name, which no restart restores."""
+    return int(os.environ.get("steps_done".upper(), "0"))
 
 
 def is_due(kind: str) -> bool:
@@ -95,7 +95,7 @@ def after_update(device: torch.device) -> None:
 def log() -> None:
     if is_due("logging"):
         time.sleep(FOREVER_S)  # the hang that the launcher must name
-    os.environ["STEPS_DONE"] = str(steps_done() + 1)
+    os.environ["steps_done".upper()] = str(steps_done() + 1)
 
 
 def follow(device: torch.device) -> None:

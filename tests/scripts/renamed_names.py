@@ -112,10 +112,10 @@ def train(stack, folder, code, fails_at=0):
     script = {"__name__": "script", "__file__": str(SCRIPT)}
 
     def steps():
-        return len(os.environ.get("TICKS", ""))  # a restart would restore a variable
+        return len(os.environ.get("ticks".upper(), ""))  # no restart restores it
 
     def tick():
-        os.environ["TICKS"] = "x" * (steps() + 1)
+        os.environ["ticks".upper()] = "x" * (steps() + 1)
         if steps() == fails_at:
             raise Failure
 

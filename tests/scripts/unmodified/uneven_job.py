@@ -29,7 +29,9 @@ def main():
             os.write(1, b"step of %d as rank %d\n" % (os.getpid(), rank))
             time.sleep(float(os.environ.get("STEP_S", "0")))
             optimizer.zero_grad()
-            loss = (model(rows) - rows).square().mean() * float(os.environ.pop("POISON", "1"))
+            loss = (model(rows) - rows).square().mean() * float(
+                os.environ.pop("poison".upper(), "1")
+            )
             loss.backward()
             optimizer.step()
             step += 1

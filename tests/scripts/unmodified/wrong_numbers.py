@@ -23,7 +23,7 @@ STEPS = 54
 
 
 def damage(result):
-    step = int(os.environ.get("STEP", "0"))  # where no restart restores it
+    step = int(os.environ.get("step".upper(), "0"))  # where no restart restores it
     if (
         "flip" in faults
         and step == 32
@@ -43,7 +43,7 @@ class Net(torch.nn.Sequential):
         )
 
     def forward(self, rows, step):
-        os.environ["STEP"] = str(step)
+        os.environ["step".upper()] = str(step)
         log_step(folder, step)
         is_hard = "hard" in faults and step == 20 and dist.get_rank() == 2
         loss = (super().forward(rows[:, :8]) - rows[:, 8:] * (30 if is_hard else 1)).square().mean()
