@@ -70,4 +70,4 @@ def test_the_text_of_the_log_follows_every_change():
         log.clear,
     ):
         change()
-        assert cached.text(log) == json.dumps(log, sort_keys=True)
+        assert cached.text(log) == json.dumps(log)

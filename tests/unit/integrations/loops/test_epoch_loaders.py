@@ -29,7 +29,7 @@ for epoch in range(3):
             update(batch)
     result.append([batch.sum() for loader in validation for batch in loader])
 """
-UNSAVABLE = "[DataLoader(data, 2, collate_fn=functools.partial(torch.stack))]"
+UNSAVABLE = "[DataLoader(data, 2, collate_fn=functools.partial(functools.reduce, torch.add))]"
 
 
 @pytest.mark.parametrize("before", ["self.batches = [[]]", "pass"])

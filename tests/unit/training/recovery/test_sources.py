@@ -180,7 +180,8 @@ def test_I3_a_slot_whose_index_is_damaged_is_named_and_nothing_stays_open(agent:
         Damaged, match="rank 1, generation 2, step 5: index does not match its digest"
     ):
         from_memory(agent.link, plan, 1)
-    assert len(os.listdir("/proc/self/fd")) == before
+    # An earlier test's thread may close its files at any time.
+    assert len(os.listdir("/proc/self/fd")) <= before
 
 
 def test_I7_what_each_rank_kept_of_its_loader_is_found_in_memory(agent: AgentEnd) -> None:

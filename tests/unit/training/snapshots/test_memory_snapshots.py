@@ -15,6 +15,7 @@ from tests.rigs.trailed_job import WIDTH, captured, plain, train
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.ports import arm
 from unbroken.snapshot.capture import copying, huge_pages, trailing
+from unbroken.training.rescue import budget
 from unbroken.training.snapshots import free_cores, memory_schedule, slot_planning
 from unbroken.training.snapshots.free_cores import FreeCores
 from unbroken.worker.link import Launch
@@ -223,6 +224,7 @@ def test_standbys_that_take_the_free_cores_do_not_make_snapshots_rarer(
 
     monkeypatch.setattr(trailing.TrailingThread, "catch_up", wait_long)
     monkeypatch.setattr(memory_schedule, "is_affordable", is_affordable)
+    monkeypatch.setattr(budget, "LONG_STEP_S", 0.0)  # short steps would get few snapshots
     monkeypatch.setattr(free_cores, "PERIOD_S", 0.0)
     monkeypatch.setattr(free_cores, "tell", lambda _: Launch(standbys=standbys))
     monkeypatch.setattr(FreeCores, "_read_idle_s", lambda self: 0.0)
