@@ -2,7 +2,9 @@
 
 Usually there are none that matter. But a loop with two optimizers may step one of them less often,
 and that optimizer's gradients are then still accumulating when a snapshot is taken. And in a GAN,
-the generator's backward pass leaves gradients on the discriminator, after its update.
+the generator's backward pass leaves gradients on the discriminator, after its update. A layer that
+no optimizer has, and that is not frozen, collects gradients which nothing clears. Clipping reads
+them.
 """
 
 from __future__ import annotations
@@ -66,6 +68,30 @@ def restore_gradients(optimizers: Iterable[Optimizer], saved: Mapping[str, Any])
                 sharded.local(parameter.grad).copy_(saved["pending"][number])
         else:
             parameter.grad = None
+
+
+def unoptimized_state(
+    candidates: Sequence[torch.Tensor], optimizers: Iterable[Optimizer]
+) -> dict[int, torch.Tensor]:
+    """Return the dense gradients of those parameters that no optimizer has, by their index."""
+    found = {
+        number: one.grad
+        for number, one in enumerate(candidates)
+        if one.grad is not None and one.grad.layout is torch.strided
+    }
+    optimized = {id(one) for _, one in _parameters(optimizers)} if found else set()
+    return {
+        number: sharded.local(gradient.detach())
+        for number, gradient in found.items()
+        if id(candidates[number]) not in optimized
+    }
+
+
+def restore_unoptimized(candidates: Sequence[torch.Tensor], saved: Mapping[int, Any]) -> None:
+    """Restore what `unoptimized_state` returned."""
+    for number, gradient in saved.items():
+        candidates[number].grad = zeros = torch.zeros_like(candidates[number])
+        sharded.local(zeros).copy_(gradient)
 
 
 class SteppedOptimizers:

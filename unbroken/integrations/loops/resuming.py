@@ -20,7 +20,7 @@ from unbroken.core.options.permissions import Permission
 from unbroken.core.readable.amounts import abbreviate
 from unbroken.core.restarts.step_down import StepDown
 from unbroken.integrations.adapter import Adapter
-from unbroken.integrations.gradients import restore_gradients
+from unbroken.integrations.gradients import restore_gradients, restore_unoptimized
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.levels import Level, Stack
@@ -225,6 +225,12 @@ class LoopResumer:
         saved = self._loop.rank_state
         optimizers = self._trained.optimizers.values()
         restore_value("the gradients", lambda: restore_gradients(optimizers, saved["gradients"]))
+        restore_value(
+            "the gradients of layers without an optimizer",
+            lambda: restore_unoptimized(
+                self._trained.unoptimized, saved["gradients"].get("unoptimized", {})
+            ),
+        )
         megatron_core.restore(self._trained.megatron, saved, is_resplit=LOADERS.is_resplit)
         if LOADERS.is_resplit:
             end_accumulation(self._graph)

@@ -41,7 +41,7 @@ from unbroken.core.readable.amounts import abbreviate
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
-from unbroken.integrations.gradients import gradient_state
+from unbroken.integrations.gradients import gradient_state, unoptimized_state
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.exit_causes import Why, cause_of_pause, why_true
@@ -227,11 +227,13 @@ class LoopRun(Adapter):
             self.own_loop.session.journal.note(UNSAVED.record(step, facts))
         if self.is_finished and (ending := self._ending.state()):
             state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
+        optimizers = self._trained.optimizers.values()
+        gradients = gradient_state(optimizers, self._updates.optimizers.ids)
+        if unoptimized := unoptimized_state(self._trained.unoptimized, optimizers):
+            gradients["unoptimized"] = unoptimized
         return {
             **state,
-            "gradients": gradient_state(
-                self._trained.optimizers.values(), self._updates.optimizers.ids
-            ),
+            "gradients": gradients,
             **({"has_left_early": True} if self.is_finished and self._has_left_early else {}),
             **self._skipper.state(),
             **megatron_core.rank_state(self._trained.megatron),

@@ -52,6 +52,7 @@ class TrainedObjects:
             which are not in `optimizers` and `schedulers`.
         held_engines: The engines that are submodules of other modules, by path.
         parameters: The parameters of all `optimizers`.
+        unoptimized: The models' other parameters. There are none under an engine.
         wrappers: The DDP wrappers.
         scaler, other_scalers: The first enabled `GradScaler`, and any further ones.
         num_shares: Into how many subsets `state_tensors` divides the tensors. A step hashes one.
@@ -98,9 +99,10 @@ class TrainedObjects:
         self.scaler = next(iter(scalers), None)
         self.other_scalers = {str(number): one for number, one in enumerate(scalers[1:])}
 
-        self._trained_parameter_ids = {
-            id(parameter) for model in self.models.values() for parameter in model.parameters()
-        }
+        of_models = {id(one): one for model in self.models.values() for one in model.parameters()}
+        self._trained_parameter_ids = set(of_models)
+        others = set() if self.engines or megatron else of_models.keys() - map(id, self.parameters)
+        self.unoptimized = [one for key, one in of_models.items() if key in others]
         self._untrained_modules = {
             path: module for path, module in modules.items() if not self._is_trained(module)
         }

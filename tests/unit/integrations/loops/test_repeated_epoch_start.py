@@ -53,6 +53,15 @@ for step in range(12):
     optimizer.zero_grad()
     tick()
 """,
+    "a backbone whose gradients only the clipping reads": """
+optimizer = torch.optim.SGD(list(model.parameters())[-2:], lr=0.1)
+for step in range(12):
+    optimizer.zero_grad()
+    model(torch.randn(4, 8)).square().mean().backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+    optimizer.step()
+    tick()
+""",
 }
 
 
