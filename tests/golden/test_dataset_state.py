@@ -5,6 +5,7 @@ from collections import OrderedDict
 from pathlib import Path
 
 import numpy as np
+import pandas
 import pytest
 
 from unbroken.data.dataset_state import DatasetState
@@ -80,3 +81,17 @@ def test_a_stored_setting_is_compared_after_the_client_has_opened(scale, lost):
     state.write(bytes.fromhex(GOLDEN["reopened"]))
     opener.open(state)
     assert state.losses.attributes == lost
+
+
+class Labelled:
+    def __init__(self):
+        self.frame = pandas.DataFrame({"label": [0, 0, 0], "name": ["a", "b", "c"]})
+        self.files = [Path("a"), Path("b"), Path("c")]
+
+
+def test_a_stored_table_and_the_picks_of_a_list_are_restored():
+    labelled = Labelled()
+    frame, files = labelled.frame, labelled.files
+    DatasetState({"Labelled 0": labelled}).write(bytes.fromhex(GOLDEN["table_and_picks"]))
+    assert frame.to_dict("list") == {"label": [0, 7, 0], "name": ["a", "b", "c"]}
+    assert files == [Path("c"), Path("b"), Path("a")]

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 from unbroken.core.ports import SystemClock, unix_time
+from unbroken.data.attribute_codec import AttributeCodec, is_opaque_data
 from unbroken.data.caches import CacheCheck
 from unbroken.data.fetch_watch import opened_files
 from unbroken.data.summaries import is_collection, sample_summary, size_bytes, whole_digest
@@ -54,6 +55,7 @@ class AttributeHistory:
         attributes: The object's `__dict__`.
         whole_bytes: A value up to this size is compared whole, and a larger one by samples and
             by an occasional full scan (an *audit*).
+        codec: Encodes what the script has changed.
         is_worker: The object is in a DataLoader's worker, where less is compared (`WORKER_SHARE`).
         ignored: The attributes whose changes do not count.
 
@@ -81,6 +83,7 @@ class AttributeHistory:
         self,
         attributes: Mapping[str, Any],
         whole_bytes: int,
+        codec: AttributeCodec,
         *,
         is_worker: bool,
         ignored: Collection[str] = (),
@@ -107,6 +110,7 @@ class AttributeHistory:
             if type(value) is list and value and value[0] is None and value[-1] is None
         }
         self.fetched = set(self.slots)
+        self.codec = codec
 
         self._is_worker = is_worker
         self._ignored = ignored
@@ -122,7 +126,7 @@ class AttributeHistory:
         self._audits = {
             name: DeepWatch([value], set())
             for name, value in attributes.items()
-            if not is_worker and name not in self._whole
+            if not is_worker and (name not in self._whole or is_opaque_data(value))
             if cost_bytes(value, is_worker=False) <= MAX_SCRIPT_BYTES
         }
 
@@ -155,17 +159,22 @@ class AttributeHistory:
                 if is_of_process(name, value, is_fetched=name in self.fetched):
                     continue
                 is_loaded = name in self.replaced and type(value) not in SCALARS
-                if not is_loaded and self.is_initial(name, value) and not self._is_written(name):
+                if (
+                    not is_loaded
+                    and self.is_initial(name, value)
+                    and not self._is_written(name, value)
+                ):
                     continue
                 self.changed.add(name)
             self._audits.pop(name, None)
             if id(value) != self._ids.get(name):
                 self.replaced.add(name)
 
-    def _is_written(self, name: str) -> bool:
-        """Return True if an audit finds a change that the samples have missed."""
-        audit = self._audits.get(name)
-        if audit is None or not audit.is_affordable(_FREE_AUDIT_S):
+    def _is_written(self, name: str, value: Any) -> bool:
+        """Return True if there is a change that the summaries have missed."""
+        if (audit := self._audits.get(name)) is None:
+            return name in self._whole and self.codec.is_rearranged(name, value)
+        if not audit.is_affordable(_FREE_AUDIT_S):
             return False
         audit.scan()
         return bool(audit.written)

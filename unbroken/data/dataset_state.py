@@ -1,4 +1,4 @@
-"""Save the plain attributes that change in a dataset, its stages and the collate function.
+"""Save the attributes that change in a dataset, its stages and the collate function.
 
 Examples are a counter in `__getitem__`, and a plan that a callback shuffles after each epoch.
 Attributes that have never changed come from the script.
@@ -41,6 +41,7 @@ from torch.utils.data import Dataset, IterDataPipe
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
+from unbroken.data.attribute_codec import AttributeCodec, codec_of, is_opaque_data
 from unbroken.data.attribute_history import (
     ABSENT,
     MAX_SCRIPT_BYTES,
@@ -56,7 +57,7 @@ from unbroken.data.caches import CacheCheck
 from unbroken.data.fetch_watch import observe_fetches
 from unbroken.data.own_state import has_own_state
 from unbroken.data.summaries import fingerprint, is_collection, sample_fingerprint
-from unbroken.state.discovery.library_data import is_table_class
+from unbroken.state.discovery import library_data
 from unbroken.state.discovery.origins import is_library_class
 from unbroken.state.packing import SCALARS, decode, encode, fill
 
@@ -322,7 +323,7 @@ class DatasetState:
             history, live = self._histories[key], vars(owner)
             own = stored.get("values", {}).get(key, {})
             for name in history.overwritten.keys() - own.keys():
-                _put(live, name, *history.overwritten.pop(name))
+                _put(live, name, *history.overwritten.pop(name), history.codec)
             for name, (is_replaced, data) in own.items():
                 history.changed.add(name)
                 if data is not None and len(data) > MAX_BYTES:
@@ -374,14 +375,15 @@ class DatasetState:
             check = self._histories[key].caches.get(name)
             return check is not None and check.has_changed
         value = vars(self._objects[key]).get(name)
-        return is_data(value) or is_table_class(type(value)) or callable(value)
+        return is_data(value) or is_opaque_data(value) or callable(value)
 
     def _history_of(self, owner: Any) -> AttributeHistory:
         if not self._is_worker and id(owner) in _histories:
             return _histories[id(owner)]
         whole_bytes = MAX_BYTES * _FEW_OBJECTS // max(len(self._objects), _FEW_OBJECTS)
+        codec = AttributeCodec({}) if self._is_worker else codec_of(owner)  # no script runs there
         history = AttributeHistory(
-            vars(owner), whole_bytes, is_worker=self._is_worker, ignored=_set_by_torch(owner)
+            vars(owner), whole_bytes, codec, is_worker=self._is_worker, ignored=_set_by_torch(owner)
         )
         if not self._is_worker and type(owner).__weakrefoffset__:  # an IntEnum has none
             weakref.finalize(owner, _histories.pop, id(owner), None)
@@ -422,7 +424,10 @@ class DatasetState:
             return None
         is_limited = self._is_fetched(key, name) and not is_state
         max_bytes = MAX_BYTES if is_limited else MAX_SCRIPT_BYTES
-        data = encode(value) if self._is_small(value, max_bytes) else None
+        data = None
+        if self._is_small(value, max_bytes):
+            codec = self._histories[key].codec
+            data = encode(value) if self._is_fetched(key, name) else codec.encode(name, value)
         # The estimate misses a few large entries among many empty ones.
         if data is None or len(data) > 4 * max_bytes:
             unsavable.add(name)
@@ -569,10 +574,11 @@ class DatasetState:
         history, live = self._histories[key], vars(self._objects[key])
         present = live.get(name, ABSENT)
         if name not in history.overwritten:
-            history.overwritten[name] = present, None if is_replaced else encode(present)
+            content = None if is_replaced else history.codec.encode(name, present)
+            history.overwritten[name] = present, content
         if is_replaced:
             history.replaced.add(name)
-        _put(live, name, ABSENT if is_replaced else present, data)
+        _put(live, name, ABSENT if is_replaced else present, data, history.codec)
 
     def _restore_files(self, stored: Mapping[Name, tuple[list[str], list[str]]]) -> list[Name]:
         """Return the containers whose files are gone or elsewhere, as on another host's disk.
@@ -670,7 +676,9 @@ def _describes_table(attributes: Mapping[str, Any], name: str) -> bool:
     return value in lengths or is_key(value, attributes)
 
 
-def _put(live: dict[str, Any], name: str, target: Any, data: bytes | None) -> None:
+def _put(
+    live: dict[str, Any], name: str, target: Any, data: bytes | None, codec: AttributeCodec
+) -> None:
     """Give an attribute the content `data`, in the object `target` if it has the right type."""
     if data is None:
         if target is ABSENT:
@@ -680,5 +688,6 @@ def _put(live: dict[str, Any], name: str, target: Any, data: bytes | None) -> No
     elif encode(target) == data:
         live[name] = target
     else:
-        value = decode(data)
-        live[name] = fill(target, value) if type(target) is type(value) else value
+        value = codec.decode(data, live.get(name))
+        put = library_data.fill if is_opaque_data(value) else fill
+        live[name] = put(target, value) if type(target) is type(value) else value

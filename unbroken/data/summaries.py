@@ -17,6 +17,7 @@ import torch
 from xxhash import xxh3_128
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.state.discovery.library_data import is_table_class
 from unbroken.state.packing import SCALARS
 from unbroken.state.tensors import host_bytes
 
@@ -107,6 +108,8 @@ def size_bytes(value: Any, depth: int = 0) -> float:
     """Estimate the size of plain data from a sample of its items."""
     if isinstance(value, np.ndarray | torch.Tensor):
         return _OBJECT_BYTES + value.nbytes
+    if not depth and is_table_class(type(value)):
+        return _OBJECT_BYTES + 8 * float(value.size)
     if isinstance(value, str | bytes):
         return max(len(value), 8)
     if not is_collection(value) or not value:

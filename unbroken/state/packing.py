@@ -82,6 +82,8 @@ def _pack(value: Any) -> Any:
         return ["text", value.encode(errors="surrogatepass")]
     if kind in SCALARS:
         return value
+    if kind is range:
+        return ["range", _pack([value.start, value.stop, value.step])]
     if kind in _COLLECTIONS.values():
         items = list(value)
         items = items if are_plain(items) else [_pack(item) for item in items]
@@ -120,6 +122,8 @@ def _unpack(packed: Any) -> Any:
     match packed:
         case ["int", digits]:
             return int(digits, 16)
+        case ["range", bounds]:
+            return range(*_unpack(bounds))
         case ["text", raw]:
             return raw.decode(errors="surrogatepass")
         case ["dict", flavour, keys, values]:

@@ -2,8 +2,10 @@
 
 import argparse
 import multiprocessing
+from pathlib import Path
 
 import lightning as L
+import pandas
 import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset
@@ -22,12 +24,15 @@ class Rows(Dataset):
         self.time_mask_prob = 1.0
         self.args = argparse.Namespace(scale=1.0)
         self.stage = multiprocessing.Value("i", 1)
+        self.frame = pandas.DataFrame({"weight": [1.0, 1.0]})
+        self.files = [Path("1"), Path("2")]
 
     def __len__(self):
         return 2
 
     def __getitem__(self, index):
-        return torch.tensor(self.time_mask_prob * self.args.scale * self.stage.value)
+        weight = self.frame.weight[index] * int(self.files[0].name)
+        return torch.tensor(weight * self.time_mask_prob * self.args.scale * self.stage.value)
 
 
 class Module(L.LightningModule):
@@ -67,6 +72,8 @@ CHANGES = {
     "a float that is named like a time": lambda rows: setattr(rows, "time_mask_prob", 0.5),
     "a namespace": lambda rows: setattr(rows.args, "scale", 0.5),
     "a shared number": lambda rows: setattr(rows.stage, "value", 2),
+    "a table": lambda rows: rows.frame.replace(1.0, 0.5, inplace=True),
+    "the order of objects": lambda rows: rows.files.reverse(),
 }
 
 

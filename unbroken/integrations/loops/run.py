@@ -38,6 +38,7 @@ from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
 from unbroken.core.readable.amounts import abbreviate
+from unbroken.data.attribute_codec import codec_of
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
@@ -272,6 +273,8 @@ class LoopRun(Adapter):
         LOADERS.end_setup(self._graph.path_of)
         for cursor in self._variables.setup_cursors.values():
             cursor.forget_dropped_loaders()  # those of an earlier training
+        for _, dataset in self._graph.of_type(torch.utils.data.Dataset):
+            codec_of(dataset)  # an epoch may shuffle its samples before it builds a loader
         for path, loader in self._graph.loaders.items():
             LOADERS.track(loader, path)
         if not self.open():

@@ -10,7 +10,7 @@ import functools
 import os
 import sys
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -116,6 +116,8 @@ class Decoder:
             case ["task", progress, arguments]:
                 return self._task(self.graph.objects.get(progress), arguments, live)
             case ["new", number, *content]:
+                if id(live) in self._taken:  # so are its items, such as a dataset's samples
+                    self._taken.update(map(id, _items_in(live)))
                 self._built[number] = value = self.new(number, content, live)
                 return value
         return _immutable(node)
@@ -321,6 +323,12 @@ def _trainable(tensor: torch.Tensor, is_parameter: bool, requires_grad: bool) ->
     if is_parameter:
         return nn.Parameter(tensor, requires_grad)
     return tensor.requires_grad_(requires_grad)
+
+
+def _items_in(live: Any) -> Iterable[Any]:
+    if isinstance(live, list | tuple | deque):
+        return entries.items_of(live)
+    return _entries_of_dict(live).values()
 
 
 def _entries_of_dict(value: Any) -> dict[Any, Any]:

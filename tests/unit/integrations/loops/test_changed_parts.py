@@ -53,7 +53,37 @@ def script_of(folder, set_up, change="pass"):
     return Script(folder, LOOP.format(set_up=set_up, change=change, after_step=after_step))
 
 
+FRAME = """
+import pandas
+frame = pandas.DataFrame({"weight": [1.0] * 16, "name": list("abcdefghijklmnop")})
+rows = Rows(frame=frame, scale=lambda self, index: float(self.frame.weight.iloc[index]))
+"""
+SAMPLES = """
+import dataclasses
+@dataclasses.dataclass
+class Sample:
+    weight: float
+samples = [Sample(number / 16) for number in range(16)]
+rows = Rows(samples=samples, scale=lambda self, index: self.samples[index].weight)
+"""
+FILES = """
+import pathlib
+files = [pathlib.Path(str(number)) for number in range(16)]
+rows = Rows(files=files, scale=lambda self, index: int(self.files[index].name) / 16)
+"""
+CELLS = """
+cells = np.array([[number, "a"] for number in range(16)], object)
+rows = Rows(cells=cells, scale=lambda self, index: self.cells[index][0] / 16)
+"""
+
 RESTORED = {
+    "cells of a table": (FRAME, "rows.frame.loc[3:9, 'weight'] = 0.5"),
+    "a column of a table": (FRAME, "rows.frame['weight'] = np.random.rand(16)"),
+    "another table": (FRAME, "rows.frame = rows.frame.assign(weight=np.random.rand(16))"),
+    "an array of objects": (CELLS, "rows.cells[3:9, 0] = 1"),
+    "the order of sample objects": (SAMPLES, "random.shuffle(rows.samples)"),
+    "a choice of sample objects": (SAMPLES, "rows.samples = random.choices(rows.samples, k=16)"),
+    "the order of files": (FILES, "random.shuffle(rows.files)"),
     "an optimizer's own attributes": (NOAM, "pass"),
     "a new lambda": (CONSTANT, "schedule = LambdaLR(optimizer, lambda step: 0.5**step)"),
     "a new partial": (DECAY, "schedule = LambdaLR(optimizer, functools.partial(decay, rate=0.5))"),
@@ -79,11 +109,7 @@ LOST = {
         CONSTANT + "\ndef decay(rate):\n    return lambda step: rate**step",
         "schedule = LambdaLR(optimizer, decay(0.5))",
     ),
-    "Rows.files": (
-        "import pathlib\nfiles = [pathlib.Path(str(number)) for number in range(16)]\n"
-        "rows = Rows(files=files, scale=lambda self, index: int(self.files[index].name))",
-        "random.shuffle(rows.files)",
-    ),
+    "Rows.files": (FILES, "rows.files[3] = pathlib.Path('9')"),
 }
 
 
@@ -92,3 +118,18 @@ def test_I38_what_cannot_be_restored_stops_the_restart(tmp_path, name):
     script = script_of(tmp_path, *LOST[name])
     assert script.attached(fail_after=10) is None
     assert name in script.refusal()
+
+
+@pytest.mark.parametrize(
+    "arrange",
+    ["random.shuffle(rows.samples)", "rows.samples = samples[epoch:] + samples[:epoch]"],
+)
+def test_a_list_that_is_arranged_before_each_epochs_new_loader(tmp_path, arrange):
+    text = LOOP.format(set_up=SAMPLES, change="pass", after_step="pass")
+    text = text.replace("loader = DataLoader(rows, 4)\n", "").replace(
+        "    for batch in loader:", f"    {arrange}\n    for batch in DataLoader(rows, 4):"
+    )
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    assert script.attached(fail_after=10) is None
+    assert script.attached() == expected and not script.findings()
