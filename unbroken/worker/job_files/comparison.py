@@ -18,6 +18,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from unbroken.worker.job_files.classify import numbered, parents
+from unbroken.worker.job_files.databases import refill
 from unbroken.worker.job_files.decide import Change, Repair, repair_for
 from unbroken.worker.job_files.versions import (
     BLOCK_BYTES,
@@ -97,6 +98,12 @@ class Comparison:
         )
         if repair is Repair.NONE:
             _restore_time(kept)
+            return
+        may_be_emptied = (
+            is_open and self.is_repeat and self.is_same_code and not self.is_job_running
+        )
+        if may_be_emptied and refill(kept.copy, kept.path):
+            self.put_back.append(kept.path)
             return
         with contextlib.suppress(OSError):
             if repair is Repair.PUT_BACK_AND_STOP:

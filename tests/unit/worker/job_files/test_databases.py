@@ -1,0 +1,59 @@
+"""A repeated set-up empties an SQLite database that the job keeps open."""
+
+import contextlib
+import sqlite3
+
+import pytest
+
+from tests.unit.worker.job_files.test_shared_backups import backed_up
+from unbroken.worker.job_files.comparison import Comparison
+
+CREATE = "create table if not exists metrics (step, value);"
+ROWS = [(1, 0.5), (2, 0.25)]
+
+
+@pytest.fixture
+def after_set_up(tmp_path):
+    """Return a function that repeats a set-up, repairs its files, and returns its connection."""
+    path = tmp_path / "metrics.db"
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as first:
+        first.execute(CREATE)
+        first.executemany("insert into metrics values (?, ?)", ROWS)
+
+    def repeat(statements, *, removes=False):
+        keeper = backed_up(path)
+        if removes:
+            path.unlink()
+        base = sqlite3.connect(path, isolation_level=None)
+        stack.callback(base.close)
+        for statement in (CREATE + statements).split(";"):
+            base.execute(statement)
+        keeper.settle(Comparison(open_files=[str(path)]))
+        return base
+
+    with contextlib.ExitStack() as stack:
+        yield repeat
+
+
+def rows(base):
+    return base.execute("select * from metrics").fetchall()
+
+
+@pytest.mark.parametrize("removes", [False, True])
+@pytest.mark.parametrize("statements", ["delete from metrics", f"drop table metrics; {CREATE}"])
+def test_the_open_connection_sees_the_old_rows_again(after_set_up, statements, removes):
+    base = after_set_up(statements, removes=removes)
+    base.execute("insert into metrics values (3, 0.125)")
+    assert rows(base) == [*ROWS, (3, 0.125)]
+
+
+def test_a_row_that_may_be_another_jobs_stays(after_set_up):
+    assert rows(after_set_up("delete from metrics; insert into metrics values (9, 9)")) == [(9, 9)]
+
+
+def test_a_row_that_another_job_may_have_taken_stays_away(after_set_up):
+    assert rows(after_set_up("delete from metrics where step = 1")) == ROWS[1:]
+
+
+def test_an_open_transaction_is_not_waited_for(after_set_up):
+    assert rows(after_set_up("delete from metrics; begin exclusive")) == []

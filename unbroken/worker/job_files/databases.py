@@ -1,0 +1,67 @@
+"""Give an SQLite database the rows back that a repeated set-up has deleted.
+
+    base = sqlite3.connect("out/metrics.db")
+    base.execute("drop table if exists metrics")
+
+The script keeps its connection, so the file can be neither replaced nor overwritten. SQLite's own
+backup writes it under the locks that the connection respects.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+_START = b"SQLite format 3\0"
+_WITHOUT_WAL = b"\1\1"
+"""Bytes 18 and 19 of the header. With a write-ahead log, the file may lack the newest rows."""
+
+MAX_BYTES = 64 << 20
+"""The job waits while all rows are compared, so a larger database is only set aside."""
+
+
+def refill(old: str, path: str) -> bool:
+    """Copy the database `old` into that at `path`, if that has only lost whole tables.
+
+    Returns False otherwise, and if either is no intact database or a transaction is in progress.
+    """
+    try:
+        if max(map(os.path.getsize, (old, path))) > MAX_BYTES:
+            return False
+        with open(old, "rb") as file:
+            header = file.read(20)
+        if not header.startswith(_START) or not header.endswith(_WITHOUT_WAL):
+            return False
+        with _connect(old, "immutable=1") as source, _connect(path, "mode=rw") as target:
+            is_intact = source.execute("pragma quick_check").fetchone() == ("ok",)
+            if not is_intact or not _is_emptied(target, source):
+                return False
+            source.backup(target, progress=_refuse_to_wait)
+    except (OSError, sqlite3.Error):
+        return False
+    return True
+
+
+def _connect(path: str, option: str) -> closing[sqlite3.Connection]:
+    return closing(sqlite3.connect(f"{Path(path).as_uri()}?{option}", timeout=0, uri=True))
+
+
+def _is_emptied(new: sqlite3.Connection, old: sqlite3.Connection) -> bool:
+    """Return True if each table is empty or as it was.
+
+    Single rows may have been added or taken by another job, as from a queue of trials.
+    """
+    for (table,) in new.execute("select name from sqlite_master where type = 'table'").fetchall():
+        select = 'select * from "{}"'.format(table.replace('"', '""'))
+        before = old.execute(select)  # it raises for a new table
+        rows = new.execute(select).fetchall()
+        if rows and rows != before.fetchall() and not table.startswith("sqlite_"):
+            return False
+    return True
+
+
+def _refuse_to_wait(status: int, *_: int) -> None:
+    if status not in (0, 101):  # SQLITE_OK and SQLITE_DONE
+        raise sqlite3.OperationalError("the database is locked")
