@@ -5,6 +5,8 @@ import torch
 
 from tests.rigs.scripts_in_process import Script
 from unbroken.state import environment
+from unbroken.state.discovery import origins
+from unbroken.training.own_loops.held import process_settings
 
 CPU = torch.device("cpu")
 
@@ -93,3 +95,13 @@ def test_a_switch_of_the_set_up_follows_the_new_launch(tmp_path, anew, caplog):
     (tmp_path / "tune").touch()
     assert script.attached()[1] == "True"
     assert "cudnn_benchmark: False -> True" in caplog.text
+
+
+def test_an_installed_program_may_name_the_variable(tmp_path, anew, monkeypatch):
+    monkeypatch.setattr(origins, "_is_project_module", lambda name, path: False)
+    process_settings._is_named_by_program.cache_clear()
+    write, read = KINDS["a new variable"]
+    script = Script(tmp_path, LOOP.format(write=write, read=read))
+    assert script.attached(fail_after=5) is None
+    anew()
+    assert script.attached()[1] == "'late'"

@@ -14,6 +14,7 @@ import linecache
 import os
 import re
 import sys
+import traceback
 from collections.abc import Mapping
 from types import ModuleType
 from typing import Any
@@ -55,7 +56,7 @@ class ProcessSettings:
         self.variables = {
             name: os.environ.get(name)
             for name in sorted(changed | self.variables.keys())
-            if _is_named_by_project(name) and _may_be_stored(f"{name}={os.environ.get(name, '')}")
+            if _is_named_by_program(name) and _may_be_stored(f"{name}={os.environ.get(name, '')}")
         }
 
     def restore(self, switches: dict[str, Any], variables: dict[str, str | None]) -> None:
@@ -64,7 +65,7 @@ class ProcessSettings:
         environment.set_kernel_settings(switches)
         for name, value in variables.items():
             # A run folder may be another person's, who must not choose just any variable.
-            if not _is_named_by_project(name):
+            if not _is_named_by_program(name):
                 continue
             if value is None:
                 os.environ.pop(name, None)
@@ -83,15 +84,23 @@ def _may_be_stored(assignment: str) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _is_named_by_project(name: str) -> bool:
-    """Return True if the user's code has this name as a string.
+def _is_named_by_program(name: str) -> bool:
+    """Return True if the user's code, or an installed program that runs the training, has this name
+    as a string.
 
     Libraries set variables too, such as the port of a tracker's service, for one process.
     """
+    callers = {_package_of(frame.f_globals) for frame, _ in traceback.walk_stack(sys._getframe())}
+    programs = callers - origins.LIBRARIES
     quoted = re.compile(rf"""["']{re.escape(name)}["']""")
     files = (
         vars(module).get("__file__")
         for module in list(sys.modules.values())
-        if type(module) is ModuleType and origins.is_from_project(module)
+        if type(module) is ModuleType
+        if origins.is_from_project(module) or _package_of(vars(module)) in programs
     )
     return any(quoted.search("".join(linecache.getlines(file))) for file in files if file)
+
+
+def _package_of(variables: Mapping[str, Any]) -> str:
+    return str(variables.get("__name__")).partition(".")[0]
