@@ -54,7 +54,7 @@ def _is_emptied(new: sqlite3.Connection, old: sqlite3.Connection) -> bool:
     Single rows may have been added or taken by another job, as from a queue of trials.
     """
     for (table,) in new.execute("select name from sqlite_master where type = 'table'").fetchall():
-        select = 'select * from "{}"'.format(table.replace('"', '""'))
+        select = 'select * from "{}"'.format(table.replace('"', '""'))  # noqa: S608  (quoted)
         before = old.execute(select)  # it raises for a new table
         rows = new.execute(select).fetchall()
         if rows and rows != before.fetchall() and not table.startswith("sqlite_"):
