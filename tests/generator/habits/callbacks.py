@@ -171,3 +171,24 @@ habit(
     callbacks.append(Shrink())
     """,
 )
+habit(
+    "state",
+    "hooks_around_a_fit",
+    30,
+    needs="lightning",
+    callbacks="""
+    class Blend(lightning.Callback):
+        def on_train_start(self, trainer, module):
+            self.first = model[0].bias.detach().clone()
+
+        def on_train_epoch_end(self, trainer, module):
+            if trainer.current_epoch == 0:
+                trainer.gradient_clip_val = 0.1
+
+        def on_train_end(self, trainer, module):
+            mark("after")
+            model[0].bias.data.lerp_(self.first, 0.5)
+
+    callbacks.append(Blend())
+    """,
+)

@@ -186,3 +186,30 @@ habit(
     """,
     build="loader = torch.utils.data.DataLoader(Resized(data[rank::world]), 8)",
 )
+
+habit(
+    "loader",
+    "relabels_its_samples",
+    4,
+    tags="loader",
+    excludes="ranks",
+    imports="import pandas as pd",
+    top="""
+    class Weighted(torch.utils.data.Dataset):
+        def __init__(self, rows):
+            self.rows = rows
+            self.files = [Path(str(number)) for number in range(len(rows))]
+            self.table = pd.DataFrame({"weight": [1.0] * len(rows)})
+
+        def __len__(self):
+            return len(self.rows)
+
+        def __getitem__(self, index):
+            return self.rows[int(self.files[index].name)] * float(self.table.weight[index])
+    """,
+    build="loader = torch.utils.data.DataLoader(Weighted(data), 8, shuffle=True)",
+    epoch="""
+    loader.dataset.table.loc[epoch : epoch + 3, "weight"] = 0.5
+    loader.dataset.files.append(loader.dataset.files.pop(0))
+    """,
+)
