@@ -207,9 +207,9 @@ habit(
         def __getitem__(self, index):
             return self.rows[int(self.files[index].name)] * float(self.table.weight[index])
     """,
-    build="loader = torch.utils.data.DataLoader(Weighted(data), 8, shuffle=True)",
+    build="loader = torch.utils.data.DataLoader(weighted := Weighted(data), 8, shuffle=True)",
     epoch="""
-    loader.dataset.table.loc[epoch : epoch + 3, "weight"] = 0.5
-    loader.dataset.files.append(loader.dataset.files.pop(0))
+    weighted.table.loc[epoch : epoch + 3, "weight"] = 0.5
+    weighted.files.append(weighted.files.pop(0))
     """,
 )
