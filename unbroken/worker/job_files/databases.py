@@ -10,9 +10,12 @@ backup writes it under the locks that the connection respects.
 from __future__ import annotations
 
 import os
-import sqlite3
 from contextlib import closing
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import sqlite3
 
 _START = b"SQLite format 3\0"
 _WITHOUT_WAL = b"\1\1"
@@ -28,24 +31,34 @@ def refill(old: str, path: str) -> bool:
     Returns False otherwise, and if either is no intact database or a transaction is in progress.
     """
     try:
-        if max(map(os.path.getsize, (old, path))) > MAX_BYTES:
-            return False
         with open(old, "rb") as file:
             header = file.read(20)
-        if not header.startswith(_START) or not header.endswith(_WITHOUT_WAL):
-            return False
-        with _connect(old, "immutable=1") as source, _connect(path, "mode=rw") as target:
+        is_small = max(map(os.path.getsize, (old, path))) <= MAX_BYTES
+    except OSError:
+        return False
+    if not (is_small and header.startswith(_START) and header.endswith(_WITHOUT_WAL)):
+        return False
+    try:
+        import sqlite3  # some builds of Python lack it
+    except ImportError:
+        return False
+
+    def connect(file: str, option: str) -> closing[sqlite3.Connection]:
+        return closing(sqlite3.connect(f"{Path(file).as_uri()}?{option}", timeout=0, uri=True))
+
+    def refuse_to_wait(status: int, *_: int) -> None:
+        if status not in (0, 101):  # SQLITE_OK and SQLITE_DONE
+            raise sqlite3.OperationalError("the database is locked")
+
+    try:
+        with connect(old, "immutable=1") as source, connect(path, "mode=rw") as target:
             is_intact = source.execute("pragma quick_check").fetchone() == ("ok",)
             if not is_intact or not _is_emptied(target, source):
                 return False
-            source.backup(target, progress=_refuse_to_wait)
-    except (OSError, sqlite3.Error):
+            source.backup(target, progress=refuse_to_wait)
+    except sqlite3.Error:
         return False
     return True
-
-
-def _connect(path: str, option: str) -> closing[sqlite3.Connection]:
-    return closing(sqlite3.connect(f"{Path(path).as_uri()}?{option}", timeout=0, uri=True))
 
 
 def _is_emptied(new: sqlite3.Connection, old: sqlite3.Connection) -> bool:
@@ -60,8 +73,3 @@ def _is_emptied(new: sqlite3.Connection, old: sqlite3.Connection) -> bool:
         if rows and rows != before.fetchall() and not table.startswith("sqlite_"):
             return False
     return True
-
-
-def _refuse_to_wait(status: int, *_: int) -> None:
-    if status not in (0, 101):  # SQLITE_OK and SQLITE_DONE
-        raise sqlite3.OperationalError("the database is locked")
