@@ -5,8 +5,10 @@ import sqlite3
 
 import pytest
 
-from tests.unit.worker.job_files.test_shared_backups import backed_up
 from unbroken.worker.job_files.comparison import Comparison
+from unbroken.worker.job_files.keeper import FileKeeper
+from unbroken.worker.job_files.known_files import KnownFiles
+from unbroken.worker.record.entries import Appended
 
 CREATE = "create table if not exists metrics (step, value);"
 ROWS = [(1, 0.5), (2, 0.25)]
@@ -21,7 +23,10 @@ def after_set_up(tmp_path):
         first.executemany("insert into metrics values (?, ?)", ROWS)
 
     def repeat(statements, *, removes=False):
-        keeper = backed_up(path)
+        files = KnownFiles()
+        files.add([Appended(str(path), 1, 0, 0)])
+        keeper = FileKeeper(str(tmp_path / "kept"), set(), lambda text: None)
+        keeper.back_up(files, (), is_strict=True)
         if removes:
             path.unlink()
         base = sqlite3.connect(path, isolation_level=None)
