@@ -81,7 +81,7 @@ def script_with(folder, case):
 
 @pytest.fixture(autouse=True)
 def clean_environment(monkeypatch):
-    monkeypatch.setitem(os.environ, "HIDDEN", "")
+    monkeypatch.setitem(os.environ, "hidden".upper(), "")
 
 
 @pytest.mark.filterwarnings(
