@@ -20,11 +20,11 @@ and "" for that class itself.
 """
 
 TORCH: Names = {
-    "torch:Tensor": "_version",
+    "torch:Tensor": "_version _backward_hooks _post_accumulate_grad_hooks",
     "torch.nn:Module": """
         _parameters _buffers _modules _non_persistent_buffers_set _forward_pre_hooks
         _state_dict_hooks _load_state_dict_pre_hooks _load_state_dict_post_hooks
-        _save_to_state_dict _load_from_state_dict
+        _save_to_state_dict _load_from_state_dict _forward_hooks _backward_hooks _backward_pre_hooks
     """,
     "torch.nn.modules.batchnorm": "_NormBase",
     "torch.nn.modules.dropout": "_DropoutNd",

@@ -76,7 +76,7 @@ class ProcessSettings:
 def _raw_environment() -> dict[bytes, bytes]:
     """Return the dict behind `os.environ`, which compares a hundred times as fast."""
     attributes: Mapping[str, dict[bytes, bytes]] = vars(os.environb)
-    return attributes["_data"]
+    return attributes.get("_data") or dict(os.environb)
 
 
 def _may_be_stored(assignment: str) -> bool:
