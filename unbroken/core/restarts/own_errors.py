@@ -13,6 +13,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from unbroken.core.errors import Refused
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.step_down import StepDown
 
@@ -50,7 +51,9 @@ def rule_on(history: Sequence[Failure], in_force: Sequence[StepDown]) -> Ruling:
 
     suspect, count = last.suspect, sum(one.suspect is not None for one in alike)
     can_step_down = suspect.may_step_down and suspect.part not in in_force
-    if can_step_down and (count >= STEP_DOWN_AFTER or last.kind == "refused"):
+    # All ranks are refused, but the blamed one may not have got as far as that exit code.
+    is_refused = last.kind == "refused" or any(code == Refused.exit_code for _, code in last.codes)
+    if can_step_down and (count >= STEP_DOWN_AFTER or is_refused):
         return Ruling("go on", replace(last, steps_down=suspect.part), suspect.blame)
     if count < STOP_AFTER:
         return Ruling("go on", last, suspect.blame)

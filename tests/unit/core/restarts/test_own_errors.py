@@ -38,6 +38,11 @@ def test_one_error_gives_nothing_up():
     assert Launch(KILL, ours(DATA)).in_force == ()
 
 
+def test_a_refusal_steps_down_although_the_blamed_rank_has_another_exit_code():
+    launch = Launch(replace(ours(PLAIN), codes=((0, 1), (1, 4))))
+    assert launch.in_force == (PLAIN,) and launch.decisions == ["restart"]
+
+
 def test_the_second_error_steps_down_for_the_rest_of_the_launch():
     launch = Launch(KILL, ours(DATA), ours(DATA), replace(KILL, step=9))
     assert launch.in_force == (DATA,) and set(launch.decisions) == {"restart"}
