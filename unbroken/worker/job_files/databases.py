@@ -52,6 +52,8 @@ def refill(old: str, path: str) -> bool:
 
     try:
         with connect(old, "immutable=1") as source, connect(path, "mode=rw") as target:
+            # Keep the lock until the end, or the copy could erase a row that another job adds.
+            target.executescript("pragma locking_mode = exclusive; begin exclusive; commit")
             is_intact = source.execute("pragma quick_check").fetchone() == ("ok",)
             if not is_intact or not _is_emptied(target, source):
                 return False

@@ -5,6 +5,7 @@ import sqlite3
 
 import pytest
 
+from unbroken.worker.job_files import databases
 from unbroken.worker.job_files.comparison import Comparison
 from unbroken.worker.job_files.keeper import FileKeeper
 from unbroken.worker.job_files.known_files import KnownFiles
@@ -62,3 +63,20 @@ def test_a_row_that_another_job_may_have_taken_stays_away(after_set_up):
 
 def test_an_open_transaction_is_not_waited_for(after_set_up):
     assert rows(after_set_up("delete from metrics; begin exclusive")) == []
+
+
+def test_no_other_job_adds_a_row_between_the_comparison_and_the_copy(
+    after_set_up, tmp_path, monkeypatch
+):
+    is_emptied, added = databases._is_emptied, []
+
+    def compare_and_add(new, old):
+        result = is_emptied(new, old)
+        other = sqlite3.connect(tmp_path / "metrics.db", timeout=0, isolation_level=None)
+        with contextlib.closing(other), contextlib.suppress(sqlite3.OperationalError):
+            other.execute("insert into metrics values (9, 9)")
+            added.append((9, 9))
+        return result
+
+    monkeypatch.setattr(databases, "_is_emptied", compare_and_add)
+    assert rows(after_set_up("delete from metrics")) == [*ROWS, *added]
