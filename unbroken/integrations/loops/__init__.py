@@ -62,7 +62,8 @@ Terms
 -----
 
     project   The user's own files, and an installed package that trains for them.
-    set-up    The code that runs before the outermost training loop, here lines 1 to 4.
+    set-up    The code that runs before the outermost training loop, here lines 1 to 4. If
+              the first epoch builds the optimizer, it reaches up to the batch loop.
     site      A `for` or `while` statement in the source that may be a training loop.
     level     A training loop while it runs. The example has two levels.
     live      A variable is live if it may be read later, before it is assigned again.

@@ -117,6 +117,7 @@ class LoopGraph(ObjectGraph):
         tensor_locations: Where each tensor and array was found, by path.
         savable_loaders: A cache of whether a snapshot can hold each loader that the loop has built.
         has_endless_loader: Whether an instance of `_ENDLESS_LOADERS` has been wrapped in a cursor.
+        cursors: The cursors that the walk has made, by their iterator's id.
         large: Warns of variables that make snapshots large.
     """
 
@@ -136,7 +137,7 @@ class LoopGraph(ObjectGraph):
         self.tensor_locations: dict[str, Location] = {}
         self._parents: dict[str, tuple[str, Any]] = {}
         self.large = LargeVariables()
-        self._cursors: dict[int, Cursor] = {}
+        self.cursors: dict[int, Cursor] = {}
         self._cursor_holders: set[str] = set()
         self._namespace = namespace
 
@@ -361,9 +362,9 @@ class LoopGraph(ObjectGraph):
         if key is None or issubclass(type(holder), tuple | set):
             self.lost.append(path)
             return iterator
-        if id(iterator) not in self._cursors:
-            self._cursors[id(iterator)] = Cursor().start(iterator)
-        cursor = self._cursors[id(iterator)]
+        if id(iterator) not in self.cursors:
+            self.cursors[id(iterator)] = Cursor().start(iterator)
+        cursor = self.cursors[id(iterator)]
         if holder is not None:
             entries.put(holder, key, cursor)
         return cursor

@@ -15,7 +15,7 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from types import FrameType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.integrations.loops.frames import is_under_construction, read_one
-from unbroken.integrations.loops.late_opening import WaitingLoop
+from unbroken.integrations.loops.late_opening import EnteredLoop, SetupEnded
 from unbroken.integrations.loops.liveness import RETURNED
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site, has_training_site
 from unbroken.patching import table as declared
@@ -47,8 +47,8 @@ _run: LoopRun | None = None
 _owner_pid = 0
 """The process that has opened `_run`. A forked child inherits the variable, but must not use it."""
 
-_waiting: list[WaitingLoop] = []
-"""The running loops that train but have no run, from the outermost. See `late_opening`."""
+_waiting: list[_LoopContext] = []
+"""The running loops that train but have had no run yet, from the outermost. See `late_opening`."""
 
 _searching = OptionalPart("the search for a loop that trains through a callback")
 
@@ -98,8 +98,9 @@ def over(line: int, iterable: Any) -> Any:
 
     In a training loop, it yields the same items, and tells the run of each iteration.
     """
-    if _run is None and _waiting and _waiting[-1].is_at(sys._getframe(1), line):
-        return _waiting[-1].over(iterable)
+    if _waiting and _waiting[-1].is_at(sys._getframe(1), line):
+        _waiting[-1].iterable = iterable
+        return _waiting[-1]
     if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
         return iterable
     return _run.over(iterable)
@@ -113,6 +114,13 @@ def again(line: int) -> bool:
     if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
         return True
     return _run.next_iteration()
+
+
+def ends_setup(line: int) -> tuple[type[BaseException], ...]:
+    """Return the classes that the `except` clause around the body of the loop at `line` catches."""
+    error = sys.exc_info()[1]
+    is_for_loop = isinstance(error, SetupEnded) and error.args[0].is_at(sys._getframe(1), line)
+    return (SetupEnded,) if is_for_loop else ()
 
 
 def enters_else(line: int, is_jump: bool) -> bool:
@@ -233,45 +241,51 @@ def patch_join(module: ModuleType) -> None:
         wrap_join()
 
 
-class _LoopContext:
+class _LoopContext(EnteredLoop):
     """The context manager around one execution of a training loop.
 
     The outermost loop (the root) opens the run, and closes it at the end. A loop inside it only
     adds a level to that run.
     """
 
-    def __init__(self, site: Site, frame: FrameType, bindings: Bindings | None = None) -> None:
-        self._bindings = bindings
-        self._site = site
-        self._frame = frame
-        self._is_root = self._is_level = self._is_waiting = False
+    _is_root = _is_level = False
 
     def __enter__(self) -> None:
+        if _waiting and all(outer.is_in_body for outer in _waiting):
+            self._open_outer_run()
         if _run is not None:
-            _run.enter_level(self._site, self._frame)
+            _run.enter_level(self.site, self.frame)
             self._is_level = True
-            return
-        self._open()
-        if not self._is_root and self._site.has_inner and not self._site.is_in_generator:
-            _waiting.append(WaitingLoop(self._site, self._frame, self._open_late))
-            self._is_waiting = True
+        elif not self._open() and self.site.has_inner and not self.site.is_in_generator:
+            _waiting.append(self)
 
-    def _open_late(self, rest: Any) -> Iterator[Any] | None:
-        self._open(is_late=True)
-        return _run.over(rest) if _run is not None and self._is_root else None
+    def _open_outer_run(self) -> None:
+        """Give the run to the outermost waiting loop that has got its optimizer by now, if any."""
+        loops = list(_waiting)
+        while loops and not (loops[0].parameters and loops[0]._open(inner=self.site)):
+            del loops[0]
+        for outer in loops:
+            assert _run is not None
+            if not outer._is_root:
+                outer.__enter__()
+            if _run.is_innermost(outer.frame, outer.site.node.lineno):
+                _run.join_iteration(outer)
 
-    def _open(self, *, is_late: bool = False) -> None:
+    def _open(self, inner: Site | None = None) -> bool:
         global _run, _owner_pid
         with uncatchable():
             # Once unbroken has had to give up an outer loop's run, the loops inside that one must
             # not open runs either. Each would take the folder of a later training.
             if is_turned_off() or not _libraries_are_supported():
-                return
+                return False
             from unbroken.integrations.loops.opening import open_run
 
-            _run = open_run(self._site, self._frame, self._bindings, is_late=is_late)
+            _run = open_run(self, inner)
             _owner_pid = os.getpid()
-        self._is_root = _run is not None
+        if _run is not None:
+            self._is_root = True
+            _waiting.clear()
+        return self._is_root
 
     def __exit__(
         self,
@@ -281,20 +295,18 @@ class _LoopContext:
     ) -> None:
         global _run
         # Do not keep the frame, which holds all of the script's variables.
-        run, frame = _run, self._frame
-        del self._frame
-        if self._is_waiting:
-            _waiting.pop()
+        run, frame = _run, self.frame
+        del self.frame, self.iterable, self.items
+        if self in _waiting:
+            _waiting.remove(self)
         if run is None or os.getpid() != _owner_pid:
             return
         if run.is_reading_generator:
-            run.close_generator(frame, self._site)
-        if error is not None and self._site.source.is_engine and _is_engine_termination(error):
+            run.close_generator(frame, self.site)
+        if error is not None and self.site.source.is_engine and _is_engine_termination(error):
             error = None
         if self._is_root:
             _run = None
-            for outer in _waiting:
-                outer.note_training(run.optimizers)
             with uncatchable():
                 run.end(error)
         elif self._is_level:

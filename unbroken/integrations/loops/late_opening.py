@@ -1,59 +1,69 @@
-"""Give one run to an epoch loop whose optimizer is built only in its first epoch.
+"""Open the run of an epoch loop whose optimizer is built only in its first epoch.
 
     for epoch in range(100):
         train_epoch(self.model, self.optimizer)    # a property builds the optimizer
 
-When that loop is entered, it looks like a cross-validation, so each batch loop gets a run. Once two
-iterations in a row have used the same optimizer, the loop is one training. It then gets one run for
-its other iterations, instead of 98 more run folders that each restart would have to pass.
+When the epoch loop is entered, it has nothing to train yet, so it *waits*. When the batch loop in
+`train_epoch` is entered, the epoch loop's variables are searched again. If they now lead to an
+optimizer of parameters that were there from the start, the epoch loop gets the run, and all code up
+to that point is the set-up. Otherwise each iteration trains other parameters, as in a
+cross-validation, and the loops inside get a run each.
+
+A restart repeats that set-up, and so is in the first epoch when it opens the run. If the snapshot
+is from a later epoch, `SetupEnded` takes the script back to the head of the epoch loop.
 """
 
 from __future__ import annotations
 
-import operator
-import weakref
-from collections.abc import Callable, Iterable, Iterator
-from itertools import count
+import ast
+from collections.abc import Iterator
 from types import FrameType
 from typing import Any
+from weakref import WeakValueDictionary
 
-from unbroken.integrations.loops.sites import Site
+from unbroken.integrations.loops.sites import Bindings, Site
 
 
-class WaitingLoop:
-    """A running `for` statement that trains, but has got no run.
+class SetupEnded(BaseException):
+    """Ends an iteration that a restart has run only as set-up. It holds the `EnteredLoop`."""
 
-    Args:
-        open_run: Opens a run, and returns its iterator over the remaining items, or else None.
+
+class EnteredLoop:
+    """One execution of a training loop, which passes a `for` statement its items while it waits.
+
+    Attributes:
+        bindings: For a loop that trains through callbacks, the functions that its variables hold.
+        parameters: If it waits, the parameters of the modules that it had when entered, by id.
+        iterable, items: The `for` statement's iterable, and the iterator that is being read.
+        count: The number of items so far.
     """
 
-    def __init__(
-        self, site: Site, frame: FrameType, open_run: Callable[[Any], Iterator[Any] | None]
-    ) -> None:
-        self._line = site.node.lineno
-        self._frame = frame
-        self._open_run = open_run
-        self._optimizers: set[weakref.ref[Any]] = set()
+    def __init__(self, site: Site, frame: FrameType, bindings: Bindings | None = None) -> None:
+        self.site, self.frame, self.bindings = site, frame, bindings
+        self.parameters: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self.iterable: Any = None
+        self.items: Iterator[Any] = iter(())
+        self.count = 0
+        self._has_item = isinstance(site.node, ast.While)
 
     def is_at(self, frame: FrameType, line: int) -> bool:
-        return frame is self._frame and line == self._line
+        return frame is self.frame and line == self.site.node.lineno
 
-    def note_training(self, optimizers: Iterable[Any]) -> None:
-        """Call when a run inside the current iteration has ended."""
-        self._optimizers.update(map(weakref.ref, optimizers))
+    @property
+    def is_in_body(self) -> bool:
+        """False while the loop's iterable, condition or `else` runs, which may train too."""
+        body = self.site.node.body
+        return self._has_item and body[0].lineno <= self.frame.f_lineno <= (
+            body[-1].end_lineno or 0
+        )
 
-    def over(self, iterable: Any) -> Iterator[Any]:
-        """Yield the items of the `for` statement."""
-        items, before = iter(iterable), None
-        for number in count():
-            used, self._optimizers = self._optimizers, set()
-            if used and used == before and operator.length_hint(items, 1):
-                # A run keeps the bounds of a range, so that a launch can add epochs.
-                rest = iterable[number:] if type(iterable) is range else items
-                yield from self._open_run(rest) or items
-                return
-            before = used
-            try:
-                yield next(items)
-            except StopIteration:
-                return
+    def __iter__(self) -> EnteredLoop:
+        self.items = iter(self.iterable)
+        return self
+
+    def __next__(self) -> Any:
+        self._has_item = False
+        item = next(self.items)
+        self._has_item = True
+        self.count += 1
+        return item

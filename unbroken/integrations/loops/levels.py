@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ast
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
@@ -41,7 +41,8 @@ class Level:
         has_run_out: The `for` statement has taken all items, and has not been left by `break`.
         num_entered: How many training loops the current iteration has entered.
         last_way: The statements through which it has reached the last of those. See `way_to`.
-        top: The encoded variables at the start of the current iteration, if `has_inner`.
+        top: The encoded variables at the start of the current iteration, if `has_inner`. It is
+            empty if the iteration has begun as a part of the set-up (see `late_opening`).
         top_streams: The states of the global random generators at that moment.
         top_loaders: `LoaderTracker.own_state` of each loader at that moment, by path.
         remade: The objects that cannot be saved but existed when the loop was entered, by id. They
@@ -164,15 +165,15 @@ class Stack:
         for (frame, _), values in zip(self._frames, assigned, strict=False):
             frames.write(frame, values)
 
-    def count_iterators(self) -> None:
+    def count_iterators(self, known: Mapping[int, Cursor]) -> None:
         """Wrap each plain iterator among the variables in a cursor, so that its items are counted.
 
         Call it when an inner loop is entered, for iterators that were made at the start of the
-        epoch.
+        epoch. `known` has the cursors that exist already, by their iterator's id.
         """
         found = self.read()
         cursors = {
-            id(value): Cursor().start(value)
+            id(value): known.get(id(value)) or Cursor().start(value)
             for variables in found
             for value in variables.values()
             if is_raw_iterator(value)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ast
 import contextlib
-from types import FrameType
 
 import torch
 from torch.optim import Optimizer
@@ -27,6 +26,7 @@ from unbroken.integrations.loops.indirect_loops import (
     has_optimizer_hooks,
     optimizers_in_hooks,
 )
+from unbroken.integrations.loops.late_opening import EnteredLoop
 from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.resume_option import resume_arguments
@@ -50,22 +50,19 @@ from unbroken.worker.stepped_down import is_plain
 find_resume_arguments.append(resume_arguments)
 
 
-def open_run(
-    site: Site, frame: FrameType, bindings: Bindings | None = None, *, is_late: bool = False
-) -> LoopRun | None:
+def open_run(loop: EnteredLoop, inner: Site | None) -> LoopRun | None:
     """Return the started run for an outermost training loop, or None if the loop gets no run.
 
     Args:
-        site: The loop.
-        frame: The frame that is entering the loop.
-        bindings: For a loop that trains through callbacks, the functions that its variables hold.
-        is_late: The loop is between two iterations. See `late_opening`.
+        loop: The loop, which is being entered or is waiting. See `late_opening`.
+        inner: If it is waiting, the training loop that is being entered inside it.
     """
+    site, bindings, is_late = loop.site, loop.bindings, inner is not None
     if has_open_session() or project.opens_its_own_run():  # with `follow` or `Run`
         return None
     if SIDE_LOOPS.is_too_frequent(site):
         return None
-    root = Level(site, frame, ordinal=0, updates_before=0)
+    root = Level(site, loop.frame, ordinal=0, updates_before=0)
     selected = configure(None, None, Options()).variables
     coming = nearest_training()
     assert coming is not None, "the hooks check the attachment"
@@ -89,9 +86,12 @@ def open_run(
         train_without_run(directory, f"the search of the loop at {site.place} has failed")
         return None
     graph, trained = found
-    # There is no model yet, because each iteration builds its own, as in a cross-validation. The
-    # training loops inside this one get a run each.
-    if not trained.models or SIDE_LOOPS.lacks_ranks(site, trained):
+    if not is_late:
+        modules = (module for _, module in graph.of_type(torch.nn.Module))
+        loop.parameters.update((id(one), one) for module in modules for one in module.parameters())
+    elif open_blocks or not set() < set(map(id, trained.parameters)) <= set(loop.parameters):
+        return None
+    if not trained.models or SIDE_LOOPS.lacks_ranks(inner or site, trained):
         return None
     if open_blocks and not _is_last_statement(site, open_blocks[-1]):
         cause = f"the loop at {site.place} is not the last statement of its `Join` block"

@@ -71,7 +71,8 @@ class SavedLevel(msgspec.Struct):
         key: The loop's `Site.key`.
         cursor: The index of a `for` statement's cursor in `Position.cursors`.
         top: The variables at the start of this loop's current iteration. It is None for the
-            innermost level, which uses `Position.now`.
+            innermost level, which uses `Position.now`. Its data is empty if the iteration has begun
+            as a part of the set-up.
         length: How many numbers the `range` of an inner loop has. The code before that loop may
             compute it from the model, and gets another one from the restored weights.
     """
@@ -244,6 +245,11 @@ class Resume:
     def is_innermost_depth(self, depth: int) -> bool:
         """Return True if the snapshot was taken in the level at this depth."""
         return depth == len(self.position.levels) - 1
+
+    def is_in_setup(self, depth: int) -> bool:
+        """Return True if the saved iteration at this depth is the one that the set-up begins."""
+        top = self.position.levels[depth].top
+        return top is not None and not top.data
 
     def items_to_replay(self, depth: int) -> int:
         """Return how many items of data the innermost `for` statement has to skip.

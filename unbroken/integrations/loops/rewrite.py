@@ -9,6 +9,9 @@ debuggers show the original source. These are all the changes:
     while condition:        ->    with hooks.loop(path, line):
                                       while hooks.again(line) and condition:
 
+        body                ->            try: body
+                                          except hooks.ends_setup(line): pass
+
     if condition: break     ->    if hooks.leaving(line, number, condition): break
 
         return value        ->            kept = (value,); return kept[0]
@@ -162,6 +165,11 @@ class _Rewriter(ast.NodeTransformer):
 
     def _wrap_in_context(self, loop: Loop, header: ast.expr) -> list[ast.stmt]:
         """Return `with hooks.loop(path, line): <loop>`. The new calls get the place of `header`."""
+        if not self._source.sites[loop.lineno].is_in_generator:
+            ended = ast.ExceptHandler(
+                _hook_call("ends_setup", header, loop.lineno), None, [ast.Pass()]
+            )
+            loop.body = [_placed(ast.Try(loop.body, [ended], [], []), loop.body[0])]
         if loop.orelse:
             last = loop.orelse[-1]
             jump: list[ast.stmt] = []

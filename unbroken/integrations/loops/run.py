@@ -53,6 +53,7 @@ from unbroken.integrations.loops.indirect_loops import (
     training_bindings,
 )
 from unbroken.integrations.loops.iterator_factory import factory_of
+from unbroken.integrations.loops.late_opening import EnteredLoop, SetupEnded
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.loader_registry import LOADERS
@@ -64,7 +65,7 @@ from unbroken.integrations.loops.resplit import (
     loaders_in_use,
 )
 from unbroken.integrations.loops.resuming import LoopResumer
-from unbroken.integrations.loops.saving import capture
+from unbroken.integrations.loops.saving import Capture, capture
 from unbroken.integrations.loops.setup_check import MAX_NAMED
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import StepSkipper
@@ -98,10 +99,9 @@ class LoopRun(Adapter):
         trained: The models, optimizers and schedulers among those objects.
         directory: The run folder.
         bindings: For a loop that trains through callbacks, the functions that its variables hold.
-        is_late: The loop has had its first iterations. See `late_opening`.
+        is_late: The loop is in the middle of an iteration. See `late_opening`.
 
     Attributes:
-        optimizers: Those of `trained`.
         indirect_sites: The inner loops that train through callbacks.
         is_reading_generator: Whether any level so far has read a generator that trains.
         is_finished: The outermost loop has ended, in this start or in an earlier one.
@@ -120,7 +120,6 @@ class LoopRun(Adapter):
     ) -> None:
         super().__init__(None, directory)
         self._is_late = is_late
-        self.optimizers = list(trained.optimizers.values())
         self._is_found_indirectly = bindings is not None
         self._bindings: Bindings = {}
         self.indirect_sites: set[Site] = set()
@@ -342,7 +341,7 @@ class LoopRun(Adapter):
             # Record what the code before this loop has made. A restart runs that code again, so
             # those objects need not be saved.
             stack = Stack(self._levels, level.live_around)
-            stack.count_iterators()
+            stack.count_iterators(self._graph.cursors)
             self._graph.count_new_iterators(outer.top.has_iterator)
             variables = stack.read()
             LOADERS.name_new_loaders(variables)
@@ -358,6 +357,24 @@ class LoopRun(Adapter):
                 if outer.top.unrestorable.get(name) != id(value)
             }
         self._prepare_level(level)
+
+    def join_iteration(self, loop: EnteredLoop) -> None:
+        """Take over the innermost level, whose iteration has begun before the run was opened.
+
+        Raises:
+            SetupEnded: The snapshot is from after this iteration.
+        """
+        level, resumer = self._levels[-1], self._pending_resume
+        if (cursor := level.cursor) is not None:
+            is_range = type(loop.iterable) is range
+            loop.items = self.over(loop.iterable if is_range else loop.items)
+            cursor.advance(loop.count if is_range else 0)
+            cursor.count, resumer = loop.count, self._pending_resume
+        if self.is_finished or (resumer and not resumer.resume.is_in_setup(len(self._levels) - 1)):
+            raise SetupEnded(loop)
+        level.top = Capture()
+        if resumer is None:
+            self._begin_step()
 
     def follows(self, site: Site, frame: FrameType) -> bool:
         """Return True if a generator's loop, or one of `indirect_sites`, belongs to this run."""
