@@ -14,7 +14,7 @@ import pytest
 from tests.rigs.tiers import KINDS, WRAPPED, Maker, maker, wrapped
 from unbroken.core.errors import Permanent, StoreError
 from unbroken.core.ports import Tier
-from unbroken.store.tiers.into import reading
+from unbroken.store.tiers.prefetch import reading
 from unbroken.store.tiers.probe import probe
 from unbroken.store.tiers.traits import replace_object, sizes_in, traits_of
 

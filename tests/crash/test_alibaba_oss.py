@@ -9,7 +9,7 @@ import unbroken
 from tests.rigs.lossy_proxy import lossy_proxy
 from unbroken.core.errors import CheckpointWarning, Permanent
 from unbroken.store.tiers.choose import tier_at
-from unbroken.store.tiers.single_writer import LOWER_LEVEL, settled
+from unbroken.store.tiers.probe import LOWER_LEVEL, settled
 
 pytestmark = pytest.mark.long
 

@@ -15,7 +15,7 @@ import pytest
 from tests.rigs.store_child import in_child, killed_at
 from tests.rigs.store_run import drifting, load, objects_of, opened, start, steps
 from unbroken.checkpoint.branch import list_lineages, make_branch
-from unbroken.checkpoint.compact import Compaction, compact
+from unbroken.checkpoint.maintenance import Compaction, compact
 from unbroken.core.errors import Fenced
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.store.packs.deltas import Encoding

@@ -32,7 +32,7 @@ from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.tiers.choose import tier_at
-from unbroken.store.tiers.single_writer import LOWER_LEVEL, SingleWriterTier, settled
+from unbroken.store.tiers.probe import LOWER_LEVEL, SingleWriterTier, settled
 
 pytest.importorskip("obstore", reason="obstore is not installed: pip install 'unbroken[object]'")
 

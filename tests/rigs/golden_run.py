@@ -215,16 +215,14 @@ def write_quantised(root: str) -> list[CommitEntry]:
     last = opened(repository, repository.visible()[-1], nonces)
     log, holds = repository.log, repository.holds
     quantiser = Quantiser(
-        tier,
         log,
         holds,
         last.generation,
-        rules=Rules(),
         writer=WRITER,
         clock=StillClock(),
         nonces=nonces,
     )
     for commit in repository.visible()[:-1]:
-        quantiser.run(commit)
+        quantiser.run(commit, Rules())
     last.collect(9)
     return list(repository.visible(lossy=True))

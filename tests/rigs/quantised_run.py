@@ -7,7 +7,7 @@ from __future__ import annotations
 import numpy as np
 
 from tests.rigs.store_run import part, state
-from unbroken.checkpoint.quantise import Quantisation, quantise
+from unbroken.checkpoint.maintenance import Quantisation, quantise
 from unbroken.core.journal.records import CommitEntry, Piece
 from unbroken.core.ports import Nonces, SystemClock, SystemNonces
 from unbroken.store.commits.quantise import Rules

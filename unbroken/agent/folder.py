@@ -77,7 +77,7 @@ from unbroken.store.logs.lease import BucketLease, LeaseRecord, WriterLease, own
 from unbroken.store.logs.log import is_exact, key_of, visible
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import is_object, tier_at
-from unbroken.store.tiers.single_writer import settled
+from unbroken.store.tiers.probe import settled
 
 TAIL_BYTES = 1 << 20
 MAX_NOTES = 16

@@ -75,9 +75,7 @@ def prune(
             is_written=holder(tier.root, lineage) is not None,
         )
         return _pruning(lineage, rules, forecast, tier.temporaries(), dry_run=True)
-    with writing(tier, lineage, clock) as writer:
-        repository = Repository.open(tier, lineage, nonces)
-        require_log(repository.log)
+    with writing(tier, lineage, clock, nonces) as (repository, writer):
         rules = rules_of(repository, keep)
         forecast = foresee(
             tier, repository.log, rules, created=repository.facts.created, is_written=False
@@ -111,16 +109,20 @@ def rules_of(repository: Repository, keep: Keep | None) -> Keep:
 
 
 @contextmanager
-def writing(tier: DiskTier, lineage: str, clock: Clock) -> Iterator[Writer]:
-    """Hold the lineage's lease.
+def writing(
+    tier: DiskTier, lineage: str, clock: Clock, nonces: Nonces
+) -> Iterator[tuple[Repository, Writer]]:
+    """Hold the lineage's lease, and open it. Raises NoCheckpoint if its log is lost.
 
-    Raise Fenced if there is a writer, even a Store in this process, whose lease could be taken
+    Raises Fenced if there is a writer, even a Store in this process, whose lease could be taken
     over.
     """
     # Check first, so that no lock file is created in a foreign folder.
     Repository.open(tier, lineage)
     with leased(tier, lineage, clock) as writer:
-        yield writer
+        repository = Repository.open(tier, lineage, nonces)
+        require_log(repository.log)
+        yield repository, writer
 
 
 @contextmanager
@@ -174,15 +176,13 @@ def begin(
     """Open a generation on the newest checkpoint: it fences every older writer, and the next start
     resumes from the same step.
     """
-    of_base = next(
-        (g for g in repository.log.state.generations if g.number == base.generation), None
-    )
+    sizes = {one.number: one.world_size for one in repository.log.state.generations}
     return repository.open_generation(
         base_step=base.step,
         base_root=base.state_root,
         source="disk",
         nonce=nonces.nonce(),
-        world_size=of_base.world_size if of_base is not None else 1,
+        world_size=sizes.get(base.generation, 1),
         writer=writer,
         clock=clock,
     )

@@ -29,9 +29,10 @@ from unbroken.store.logs.lease import LeaseRecord
 from unbroken.store.logs.log import is_exact
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.packs.index import pack_ends
+from unbroken.store.packs.manifests import check_sizes
 from unbroken.store.packs.stored_state import StoredState
-from unbroken.store.repository import Repository
-from unbroken.store.sealed import read_sealed, unreadable
+from unbroken.store.repository import Repository, naming
+from unbroken.store.sealed import read_sealed
 from unbroken.store.tiers.choose import is_object, name_of
 from unbroken.store.tiers.disk import DiskTier
 
@@ -53,7 +54,7 @@ def checked_manifests(repository: Repository, commit: CommitEntry) -> list[Manif
     Raises Damaged. Reads no data.
     """
     manifests = repository.manifests(commit)
-    _check_sizes(repository, pack_ends(manifests))
+    check_sizes(repository.tier, pack_ends(manifests))
     return manifests
 
 
@@ -67,25 +68,13 @@ def open_checked(repository: Repository, commit: CommitEntry) -> StoredState:
     state = StoredState(repository.tier, commit)
     last = state.shards.node(len(commit.manifests) - 1).manifest
     assert last.index is not UNSET
-    _check_sizes(
-        repository,
+    check_sizes(
+        repository.tier,
         {ref.path: ref.size_bytes for ref in commit.manifests}
         | pack_ends([last])
         | last.index.packs,
     )
     return state
-
-
-def _check_sizes(repository: Repository, ends: Mapping[str, int]) -> None:
-    for pack, end in ends.items():
-        try:
-            size = repository.tier.size(pack)
-        except FileNotFoundError:
-            raise Damaged(pack, "missing") from None
-        except Permanent as error:
-            raise unreadable(pack, error) from error
-        if size < end:
-            raise Damaged(pack, f"cut short: {size} bytes where at least {end} must be")
 
 
 def read_commit(repository: Repository, commit: CommitEntry, wanted: Wanted = logical) -> Pieces:
@@ -216,10 +205,14 @@ def find(
     use: Callable[[CommitEntry], T],
     *,
     lossy: bool = False,
+    below: int | None = None,
 ) -> Found[T]:
-    """Read the checkpoint of `step`, or the newest intact one. `lossy` allows quantised ones."""
+    """Read the checkpoint of `step`, or the newest intact one before the step `below`.
+
+    `lossy` allows quantised ones.
+    """
     return (
-        newest_good(repository, use, lossy=lossy)
+        newest_good(repository, use, lossy=lossy, below=below)
         if step is None
         else exactly(repository, step, use, lossy=lossy)
     )
@@ -300,6 +293,15 @@ def newest_plausible(repository: Repository) -> CommitEntry | None:
         require_log(repository.log)
         return None
     return newest_good(repository, use).commit
+
+
+def latest_step(tier: Tier, lineage: str) -> int | None:
+    """Return the step of `newest_plausible`, or None if nothing was ever committed there."""
+    with naming(name_of(tier)):
+        if not Repository.exists(tier):
+            return None
+        commit = newest_plausible(Repository.open(tier, lineage))
+    return None if commit is None else commit.step
 
 
 def _uncommitted(repository: Repository, newer_than: int) -> Iterator[PassedOver]:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from unbroken.checkpoint.branch import check_name
-from unbroken.checkpoint.prune import begin, leased, writing
+from unbroken.checkpoint.prune import begin, leased
 from unbroken.core.errors import NoCheckpoint, Refused
 from unbroken.core.journal.records import LogState, PruneEntry, Writer
 from unbroken.core.ports import Clock, Nonces, SystemClock, SystemNonces, Tier, failpoint
@@ -26,7 +26,7 @@ from unbroken.store.commits.removal import (
     require_no_children,
 )
 from unbroken.store.logs.fence import check_collector
-from unbroken.store.logs.log import Log, key_of, newest_number, visible
+from unbroken.store.logs.log import Log, key_of, visible
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import name_of, tier_at
 from unbroken.store.tiers.disk import DiskTier
@@ -63,11 +63,11 @@ def remove_orphans(url: str, *, dry_run: bool = False) -> Removed:
     tier = _folder(url)
     count = _Count(tier)
     with naming(tier.root):
+        Repository.open(tier)  # before the lease, whose file must not appear in a foreign folder
         if dry_run:
-            Repository.open(tier)
             count.add(orphans(tier))
         else:
-            with writing(tier, paths.MAIN, SystemClock()):
+            with leased(tier, paths.MAIN, SystemClock()):
                 count.delete(orphans(tier))
     return Removed(
         lineage="", dry_run=dry_run, steps=[], num_files=count.num, freed_bytes=count.num_bytes
@@ -165,8 +165,7 @@ def _withdraw(tier: Tier, name: str, writer: Writer, clock: Clock, nonces: Nonce
     if not seen:
         return
     repository = Repository.open(tier, name, nonces)
-    begin(repository, seen[-1], writer, clock, nonces)
-    opened = newest_number(repository.log.state)
+    opened = begin(repository, seen[-1], writer, clock, nonces).number
 
     def make(state: LogState) -> PruneEntry:
         check_collector(state, opened)

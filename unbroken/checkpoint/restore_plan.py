@@ -15,9 +15,10 @@ from typing import Generic, Literal, TypeVar
 from msgspec import Struct, structs
 
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused, Unreadable
-from unbroken.core.journal.records import CommitEntry, Generation, LogState
+from unbroken.core.journal.records import CommitEntry, LogState
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.protocol.messages import SlotSource
+from unbroken.store.logs.log import reach
 from unbroken.store.repository import Repository
 
 T = TypeVar("T")
@@ -301,31 +302,11 @@ def _nothing_usable(
     return Choice(source="fresh", notes=tuple(notes))
 
 
-def lineage(state: LogState | None) -> dict[int, int | None]:
-    """Map the newest generation and its ancestors to the last step of each that is part of the run
-    (None for all steps).
-    """
-    if state is None or not state.generations:
-        return {}
-    table: dict[int, Generation] = {g.number: g for g in state.generations}
-    newest = max(table)
-    limits: dict[int, int | None] = {newest: None}
-    current, limit = table[newest], None
-    while current.parent is not None and current.parent in table and current.parent not in limits:
-        limit = current.base_step if limit is None else min(limit, current.base_step)
-        current = table[current.parent]
-        limits[current.number] = limit
-    return limits
-
-
 def _off_lineage(cut: MemoryCut, state: LogState | None) -> str:
-    limits = lineage(state)
-    if cut.generation not in limits:
+    limit = None if state is None else reach(state).get(cut.generation)
+    if limit is None:
         return "it is not in this run's history"
-    limit = limits[cut.generation]
-    if limit is not None and cut.step > limit:
-        return f"a later start resumed from step {limit}"
-    return ""
+    return f"a later start resumed from step {limit}" if cut.step > limit else ""
 
 
 def _condemned(state: LogState | None) -> Iterator[tuple[Key, str]]:

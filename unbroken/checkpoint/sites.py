@@ -1,4 +1,4 @@
-"""Implement `unbroken replicate` and `unbroken failover`.
+"""Implement `unbroken replicate`, `failover` and `repair`.
 
 A *site* is a folder or bucket that holds a run or its copy. Replication keeps a second site up to
 date, and a failover *promotes* it, so that training continues there. A site's lease is held while
@@ -14,15 +14,18 @@ from msgspec import Struct
 
 from unbroken.checkpoint.branch import check_name
 from unbroken.checkpoint.prune import leased
+from unbroken.core.errors import NoCheckpoint
 from unbroken.core.journal.records import MAIN_LINEAGE, Writer
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
+from unbroken.store import paths
 from unbroken.store.copies.archived import describe_archived, only_archived
 from unbroken.store.copies.copying import CheckpointCopier, read_run_facts, require_same_run
 from unbroken.store.copies.failover import has_diverged, keep_as_branch, promote, withdraw_deleted
 from unbroken.store.copies.ownership import revoke
+from unbroken.store.copies.repair import RepairReport, repair
 from unbroken.store.copies.replica import Replica
-from unbroken.store.logs.lease import BucketLease, own_writer
+from unbroken.store.logs.lease import BucketLease, WriterLease, own_writer
 from unbroken.store.logs.log import Log, newest_number
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.aws_profile import NamedProfile
@@ -36,7 +39,7 @@ from unbroken.store.tiers.choose import (
     tier_at,
 )
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.single_writer import settled
+from unbroken.store.tiers.probe import settled
 
 
 class Promotion(Struct, frozen=True, kw_only=True):
@@ -131,6 +134,27 @@ def fail_over(tier: Tier, lineage: str = MAIN_LINEAGE) -> Promotion:
         generation=newest_number(log.state),
         left_out=describe_archived(only_archived(log)),
     )
+
+
+def repair_place(url: str, source: str, lineage: str, *, dry_run: bool) -> RepairReport:
+    """Restore damaged or missing objects at `url` from `source`.
+
+    Raises NoCheckpoint if either has no run, Refused if they are different runs, and Fenced while
+    the folder is being written.
+    """
+    tier = tier_at(url)
+    other = tier_at(source)
+    clock = SystemClock()
+    for place in (tier, other):
+        with naming(name_of(place)):
+            if read_run_facts(place) is None:
+                raise NoCheckpoint("no run here: the folder is missing or empty")
+    Repository.open(tier, paths.check_lineage(lineage))
+    writer = own_writer(clock)
+    with ExitStack() as stack:
+        if isinstance(tier, DiskTier) and not dry_run:
+            stack.callback(WriterLease.acquire(tier.root, writer, lineage).release)
+        return repair(tier, other, lineage, writer=writer, clock=clock, dry_run=dry_run)
 
 
 def _probed(tier: Tier) -> Tier:

@@ -370,11 +370,7 @@ class Store:
         """
         self._arrive()
         self._show_notes()
-        with naming(self._place):
-            if not Repository.exists(self._tier):
-                return None
-            commit = reader.newest_plausible(Repository.open(self._tier, self._lineage))
-        return commit.step if commit is not None else None
+        return reader.latest_step(self._tier, self._lineage)
 
     def wait(self) -> None:
         """Wait until all saves so far are durable. Does not wait for `copy_to`.

@@ -37,7 +37,7 @@ from unbroken.store.packs.parts import AnyPart
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.choose import name_of
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.single_writer import settled
+from unbroken.store.tiers.probe import settled
 
 _MAX_NAMED = 8
 

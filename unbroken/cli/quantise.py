@@ -22,7 +22,7 @@ from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
-    from unbroken.checkpoint.quantise import Quantisation
+    from unbroken.checkpoint.maintenance import Quantisation
 
 
 def command(  # noqa: PLR0917  (typer reads the signature)

@@ -42,7 +42,7 @@ def command(
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.checkpoint.repair import repair_place
+        from unbroken.checkpoint.sites import repair_place
 
         directory, lineage = chosen_lineage(directory, lineage)
         with showing_progress("Repairing", as_json):

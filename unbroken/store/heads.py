@@ -19,6 +19,7 @@ from unbroken.store.commits.lineages import lineage_names
 from unbroken.store.copies.ownership import require_own_copy
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.tiers.choose import tier_at
+from unbroken.store.tiers.traits import size_of
 
 ORIGINAL = "original"
 
@@ -110,11 +111,7 @@ def root_of(folder: str) -> str:
 
 def holds_run(directory: str) -> bool:
     """Return whether a run has been created in a folder. Raises if the storage cannot tell."""
-    try:
-        tier_at(directory).size(paths.RUN)
-    except FileNotFoundError:
-        return False
-    return True
+    return size_of(tier_at(directory), paths.RUN) is not None
 
 
 def find_head(directory: str, heads: Heads | None, name: str = paths.MAIN) -> Head:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from unbroken.core.errors import Damaged
 from unbroken.core.ports import Tier
 from unbroken.store import paths
-from unbroken.store.tiers.traits import replace_object
+from unbroken.store.tiers.traits import replace_object, size_of
 
 CONFIG = "config.json"
 
@@ -36,11 +36,7 @@ class ModelFiles(NamedTuple):
 
 
 def has_model_files(tier: Tier) -> bool:
-    try:
-        tier.size(paths.MODEL_FILES)
-    except FileNotFoundError:
-        return False
-    return True
+    return size_of(tier, paths.MODEL_FILES) is not None
 
 
 def write_model_files(tier: Tier, model: ModelFiles) -> None:

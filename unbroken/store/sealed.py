@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import base64
 import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 import msgspec
@@ -164,6 +166,17 @@ def unreadable(path: str, error: Permanent) -> Damaged:
     cause = error.__cause__
     kind = Unreadable if isinstance(cause, OSError) and cause.errno in _REFUSALS else Damaged
     return kind(path, f"cannot be read ({error})", needs_remedy=False)
+
+
+@contextmanager
+def required(path: str) -> Iterator[None]:
+    """Raise Damaged if the block finds the file `path` missing, or cannot read it."""
+    try:
+        yield
+    except FileNotFoundError:
+        raise Damaged(path, "missing") from None
+    except Permanent as error:
+        raise unreadable(path, error) from error
 
 
 def _checksum(magic: str, number: int, min_reader: int, body: bytes) -> str:

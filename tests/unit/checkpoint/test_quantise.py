@@ -28,7 +28,7 @@ from tests.rigs.states import struck
 from tests.rigs.store_run import Trainer, load, objects_of, start, steps
 from unbroken.checkpoint import reader
 from unbroken.checkpoint.branch import make_branch
-from unbroken.checkpoint.compact import compact
+from unbroken.checkpoint.maintenance import compact
 from unbroken.checkpoint.remove import remove_lineage
 from unbroken.core.codec.planes import QUANTISED, QUANTISED_DIFFERENCE
 from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Refused

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
-from unbroken.checkpoint.restore_plan import Key, MemoryCut, Resume, choose, lineage
+from unbroken.checkpoint.restore_plan import Key, MemoryCut, Resume, choose
 from unbroken.core.errors import NoCheckpoint, Refused
 from unbroken.core.journal.records import (
     CommitEntry,
@@ -14,6 +16,7 @@ from unbroken.core.journal.records import (
     ManifestRef,
 )
 from unbroken.core.protocol.messages import SlotSource
+from unbroken.store.logs.log import reach
 
 ROOT = "0" * 64
 
@@ -162,6 +165,6 @@ def test_the_lineage_counts_ancestors_up_to_the_lowest_base_on_the_way() -> None
     log = state(
         generation(0, None, 0), generation(1, 0, 12), generation(2, 1, 8), generation(3, 0, 4)
     )
-    assert lineage(log) == {3: None, 0: 4}
-    assert lineage(state(*log.generations[:3])) == {2: None, 1: 8, 0: 8}
-    assert lineage(None) == {}
+    assert reach(log) == {3: sys.maxsize, 0: 4}
+    assert reach(state(*log.generations[:3])) == {2: sys.maxsize, 1: 8, 0: 8}
+    assert reach(state()) == {}

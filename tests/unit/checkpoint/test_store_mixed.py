@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 import unbroken
 from tests.rigs.mixed import Halves, MasterSGD, trained
 from tests.rigs.tiny_run import commits, end_agent, train
-from unbroken.checkpoint.repair import repair_place
+from unbroken.checkpoint.sites import repair_place
 from unbroken.cli.app import app
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

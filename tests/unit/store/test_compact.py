@@ -70,7 +70,6 @@ def compacted(tier: MemoryTier) -> Plan:
     plan = survey(tier, repository.log)
     nonces = CountedNonces("compact 3")
     Compactor(
-        tier,
         repository.log,
         repository.holds,
         trainer.generation,

@@ -99,10 +99,7 @@ def read_run(
     """
     repository = repository_with_step(repository, wanted)
     use = partial(_open_lazily if lazy else _read_whole, repository)
-    if wanted is None:
-        found = reader.newest_good(repository, use, lossy=lossy, below=below)
-    else:
-        found = reader.exactly(repository, wanted, use, lossy=lossy)
+    found = reader.find(repository, wanted, use, lossy=lossy, below=below)
     (pieces, built), commit = found.value, found.commit
     if not pieces:
         raise NoCheckpoint("its newest checkpoint is empty")

@@ -15,8 +15,7 @@ from unbroken.core.readable.amounts import size
 from unbroken.health.doctor.examine import Report
 from unbroken.health.doctor.findings import Finding, judged
 from unbroken.store.tiers.choose import tier_at
-from unbroken.store.tiers.probe import Probe, probe
-from unbroken.store.tiers.single_writer import LOWER_LEVEL
+from unbroken.store.tiers.probe import LOWER_LEVEL, Probe, probe
 
 LARGE_BYTES = 17 << 20
 """Large enough to force a multipart upload."""

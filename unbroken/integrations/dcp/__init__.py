@@ -20,7 +20,7 @@ import dataclasses
 import warnings
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 
 from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex
 from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner, SavePlan, SavePlanner
@@ -51,9 +51,11 @@ from unbroken.store.commits.quantise import notes_after_loading
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository, naming
-from unbroken.store.tiers.choose import name_of, named, tier_at
+from unbroken.store.tiers.choose import named, tier_at
 
 __all__ = ["StorageReader", "StorageWriter", "latest"]
+
+T = TypeVar("T")
 
 
 def latest(url: Url, lineage: str = MAIN_LINEAGE) -> int | None:
@@ -70,18 +72,20 @@ def latest(url: Url, lineage: str = MAIN_LINEAGE) -> int | None:
         NoCheckpoint: Checkpoints existed, but none is usable or their log is lost.
     """
     url, lineage = scratch.redirected(url, check_lineage(lineage))
-    tier = tier_at(url)
-    with naming(name_of(tier)):
-        if not Repository.exists(tier):
-            return None
-        commit = reading.newest_plausible(Repository.open(tier, lineage))
-    return commit.step if commit is not None else None
+    return reading.latest_step(tier_at(url), lineage)
 
 
 def warn_all(notes: Sequence[str]) -> None:
     """Issue a CheckpointWarning for each note."""
     for note in notes:
         warnings.warn(note, CheckpointWarning, stacklevel=3)
+
+
+def done(result: T) -> Future[T]:
+    """Return a finished future, which DCP expects of a write or a read."""
+    future: Future[T] = Future()
+    future.set_result(result)
+    return future
 
 
 class StorageWriter(TorchStorageWriter):
@@ -185,9 +189,8 @@ class StorageWriter(TorchStorageWriter):
                 self._let_go(folder)
                 folder.alone.release()
                 raise
-        done: Future[list[WriteResult]] = Future()
         own = WriteResult(MetadataIndex(""), 0, receipt)  # even a rank without items has one
-        done.set_result(
+        return done(
             [
                 own,
                 *(
@@ -196,7 +199,6 @@ class StorageWriter(TorchStorageWriter):
                 ),
             ]
         )
-        return done
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         folder = self._folder()
@@ -381,9 +383,7 @@ class StorageReader(TorchStorageReader):
         shared(*self._origin).loaded = Loaded(state.commit, choice.passed_over)
         self.loaded_step = state.commit.step
         self._chooser = None
-        done: Future[None] = Future()
-        done.set_result(None)
-        return done
+        return done(None)
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: Url) -> bool:

@@ -35,7 +35,7 @@ from unbroken.checkpoint.dcp_state import DcpState
 from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.integrations.dcp import StorageReader, StorageWriter, warn_all
+from unbroken.integrations.dcp import StorageReader, StorageWriter, done, warn_all
 from unbroken.integrations.dcp.items import items_of
 from unbroken.integrations.dcp.load import fill
 from unbroken.integrations.dcp.location import Url, checked_step
@@ -199,12 +199,6 @@ def wait(folder: Url, lineage: str = MAIN_LINEAGE) -> None:
     session_of(folder, lineage).wait()
 
 
-def _done(result: T) -> Future[T]:
-    future: Future[T] = Future()
-    future.set_result(result)
-    return future
-
-
 class _SlotWriter(StorageWriter):
     """Collects this rank's share during `dcp.save`.
 
@@ -216,7 +210,7 @@ class _SlotWriter(StorageWriter):
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
         self._items = items_of(plan, planner)
-        return _done([])
+        return done([])
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         index = index_part(self._step_now, metadata)
@@ -274,4 +268,4 @@ class _SourceReader(StorageReader):
         warn_all(notes)
         fill(self._source, plan, planner, cast=self._cast)
         self.loaded_step = self._step
-        return _done(None)
+        return done(None)

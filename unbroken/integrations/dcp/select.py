@@ -21,11 +21,10 @@ from unbroken.checkpoint.restore_plan import PassedOver, Unsuitable, read_newest
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.journal.records import CommitEntry, TensorEntry
 from unbroken.core.tensors.boxes import Box
+from unbroken.store.logs.log import Key, key_of
 from unbroken.store.repository import Repository
 
 _MAX_REASONS = 20
-
-Key = tuple[int, int]
 
 
 class Choice(NamedTuple):
@@ -59,10 +58,7 @@ class Chooser:
         self._opened: dict[CommitEntry, DcpState] = {}
         self._lossy = lossy
         below = before.first.commit.step if before is not None else None
-        if step is None:
-            found = reader.newest_good(repository, self._open, lossy=lossy, below=below)
-        else:
-            found = reader.exactly(repository, step, self._open, lossy=lossy)
+        found = reader.find(repository, step, self._open, lossy=lossy, below=below)
         self.first: DcpState = found.value
         self._passed = [bad for bad in found.passed_over if below is None or bad.step < below]
         if before is not None:
@@ -74,7 +70,7 @@ class Chooser:
         Unless a step was requested, this verifies and caches the data that the plan needs.
         """
         if self._step is not None:
-            return Choice(_key(self.first.commit))
+            return Choice(key_of(self.first.commit))
         below = self.first.commit.step + 1
         found, passed = read_newest(
             self._repository,
@@ -83,12 +79,12 @@ class Chooser:
             below=below,
         )
         self._passed += passed
-        return Choice(None if found is None else _key(found.commit), tuple(self._passed))
+        return Choice(None if found is None else key_of(found.commit), tuple(self._passed))
 
     def get(self, key: Key) -> DcpState:
         """Return the checkpoint that all ranks agreed on."""
         for commit in self._repository.visible(lossy=self._lossy):
-            if _key(commit) == key:
+            if key_of(commit) == key:
                 return self._open(commit)
         raise NoCheckpoint(
             f"the checkpoint of step {key[0]} of generation {key[1]} no longer exists"
@@ -144,7 +140,3 @@ def _is_alike(first: DcpState, other: DcpState, name: str) -> bool:
     if isinstance(a, TensorEntry) and isinstance(b, TensorEntry):
         return (a.dtype, a.shape) == (b.dtype, b.shape)
     return a is not None and type(a) is type(b)
-
-
-def _key(commit: CommitEntry) -> Key:
-    return commit.step, commit.generation

@@ -25,6 +25,7 @@ from unbroken.store.packs.manifests import check_cut, is_cut_at_leaves, load_man
 from unbroken.store.packs.packs import Packed, audit_pack, packed
 from unbroken.store.packs.shard_reader import ShardReader
 from unbroken.store.sealed import read_sealed
+from unbroken.store.tiers.traits import size_of
 
 
 class VerifyReport(Struct, frozen=True, kw_only=True):
@@ -236,15 +237,9 @@ class _Audit:
 
         That is assumed if the log is damaged and all manifests of the commit are gone.
         """
-        if not self._may_lack_prunes:
-            return False
-        for ref in commit.manifests:
-            try:
-                self._tier.size(ref.path)
-            except FileNotFoundError:
-                continue
-            return False
-        return True
+        return self._may_lack_prunes and all(
+            size_of(self._tier, ref.path) is None for ref in commit.manifests
+        )
 
     def _journal(self, generation: Generation, commits: Iterable[CommitEntry]) -> None:
         """Raise Damaged unless the hash chain has each value that the log records for it."""

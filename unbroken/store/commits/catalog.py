@@ -7,6 +7,7 @@ digest up in an `Index`, and its manifest then refers to the pack that has the c
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -21,6 +22,7 @@ from unbroken.store.logs.log import Key, key_of, visible
 from unbroken.store.packs.chains import Located, locate
 from unbroken.store.packs.index import pack_ends
 from unbroken.store.packs.manifests import load_manifest
+from unbroken.store.tiers.traits import size_of
 
 _WAITING = 4
 """How many manifests to cache that were written here, and that another process may commit."""
@@ -77,7 +79,7 @@ class Index:
             seen.condemned = self._elsewhere()
         pack = one.ref.pack
         if pack not in seen.sizes:
-            seen.sizes[pack] = _size(self._tier, pack)
+            seen.sizes[pack] = size_of(self._tier, pack) or -1
         return pack not in seen.condemned and _end(one.ref) <= seen.sizes[pack]
 
 
@@ -141,6 +143,13 @@ class Catalog:
                 sizes = pack_ends([last]) | last.index.packs
             self._packs[name] = sizes
         return self._packs[name]
+
+    def files(self, commit: CommitEntry) -> dict[str, int]:
+        """Return the sizes of a commit's manifests, and of its packs if those can be listed."""
+        sizes = {ref.path: ref.size_bytes for ref in commit.manifests}
+        with suppress(Damaged):  # a reader of that checkpoint gets the error
+            sizes |= self.pack_sizes(commit)
+        return sizes
 
     def index(
         self,
@@ -220,7 +229,7 @@ class Catalog:
                 generation nor to a visible commit.
         """
         for path, end in ends.items():
-            size = there[path] if path in there else _size(self._tier, path)
+            size = there[path] if path in there else size_of(self._tier, path) or -1
             if size < end:
                 raise Transient(
                     f"step {share.step} needs {path}, which is "
@@ -265,14 +274,6 @@ def manifests_of(commit: CommitEntry, node: int) -> list[ManifestRef]:
         for ref in commit.manifests
         if len(commit.manifests) == 1 or paths.manifest_node(ref.path) == node
     ]
-
-
-def _size(tier: Tier, path: str) -> int:
-    """Return an object's size, or -1 if it is missing."""
-    try:
-        return tier.size(path)
-    except FileNotFoundError:
-        return -1
 
 
 def _end(chunk: ChunkRef) -> int:

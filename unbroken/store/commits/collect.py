@@ -277,10 +277,5 @@ class Collector:
 
     def _objects(self, commits: Iterable[CommitEntry]) -> set[str]:
         """Manifests of these commits, and their packs as far as the manifests can be read."""
-        objects: set[str] = set()
-        for commit in commits:
-            objects |= {ref.path for ref in commit.manifests}
-            # A later generation finds the packs of an unreadable manifest through `list_older`.
-            with suppress(Damaged):
-                objects |= self._catalog.packs(commit)
-        return objects
+        # A later generation finds the packs of an unreadable manifest through `list_older`.
+        return {path for commit in commits for path in self._catalog.files(commit)}

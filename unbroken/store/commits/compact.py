@@ -12,39 +12,31 @@ removes the old ones.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.planes import encode
-from unbroken.core.errors import Damaged, Fenced
+from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import (
     ChunkRef,
     CommitEntry,
     Extent,
-    Generation,
-    LogState,
     Manifest,
-    StoredPiece,
-    Writer,
 )
-from unbroken.core.ports import Clock, Nonces, Tier, failpoint
+from unbroken.core.ports import Tier, failpoint
 from unbroken.core.readable import progress
-from unbroken.store import paths
 from unbroken.store.commits.catalog import condemned_objects
 from unbroken.store.commits.lineages import OtherLineages
-from unbroken.store.commits.writing import ShareWriter
-from unbroken.store.logs.fence import check_collector
-from unbroken.store.logs.holds import Holds
+from unbroken.store.commits.writing import Rewriter
 from unbroken.store.logs.log import Log, key_of, reach
 from unbroken.store.packs.chains import Located, locate, tabulate
+from unbroken.store.packs.deltas import number_bytes
 from unbroken.store.packs.index import reindexed
 from unbroken.store.packs.loading import Chunks
 from unbroken.store.packs.manifests import check_cut, kind_of_manifests, load_manifest
-from unbroken.store.packs.packs import ALIGN_BYTES, Chunk, Origin, read_stored
+from unbroken.store.packs.packs import ALIGN_BYTES, Chunk, read_stored
 
 ChunkAddress = tuple[str, int]
 """A chunk's pack and offset."""
@@ -146,7 +138,8 @@ class _Surveyor:
                     for one in located[extent.chunk].chain():
                         self._chunks.setdefault(_place(one.ref), one)
                     self._tops.setdefault(
-                        _place(located[extent.chunk].ref), (manifest, extent.chunk, _width(stored))
+                        _place(located[extent.chunk].ref),
+                        (manifest, extent.chunk, number_bytes(stored.piece.dtype)),
                     )
         self._sizes = {pack: tier.size(pack) for pack in {pack for pack, _ in self._chunks}}
         self._pinned = pinned
@@ -221,46 +214,23 @@ class _Surveyor:
         return _aligned(self._chunks[place].ref.stored_bytes)
 
 
-class Compactor:
-    """Executes a plan as the owner of `generation` and marks replaced objects in `holds`.
-
-    A crash leaves only unreferenced files.
-    """
-
-    def __init__(
-        self,
-        tier: Tier,
-        log: Log,
-        holds: Holds,
-        generation: Generation,
-        *,
-        writer: Writer,
-        clock: Clock,
-        nonces: Nonces,
-    ) -> None:
-        self._tier = tier
-        self._log = log
-        self._generation = generation
-        self._writer = writer
-        self._clock = clock
-        self._holds = holds
-        self._writing = ShareWriter(tier, nonces, holds, threading.RLock())
+class Compactor(Rewriter):
+    """Carries out a `Plan`."""
 
     def run(self, plan: Plan) -> int:
         """Copy the chunks, commit each affected checkpoint again, and return the bytes written.
 
         Raises Damaged, with nothing changed, if a chunk to copy is damaged.
         """
-        origin = Origin(self._generation.number, paths.nonce_hex(self._generation.nonce))
         chunks = progress.track(
             "Copying chunks", self._chunks(plan), len(plan.copied) + len(plan.whole)
         )
-        new = self._writing.store(chunks, origin)
+        new = self._writing.store(chunks, self._origin)
         failpoint("compact.copied")
         places = [*plan.copied, *plan.whole]
         moved = {places[number]: ref for number, ref in new.items()}
         for one in plan.concerned:
-            self._commit(one, moved, plan, origin)
+            self._commit(one, moved, plan)
         return sum(self._tier.size(pack) for pack in {ref.pack for ref in new.values()})
 
     def _chunks(self, plan: Plan) -> Iterator[Chunk]:
@@ -280,26 +250,15 @@ class Compactor:
                 stored=encoded.data if encoded.codec else None,
             )
 
-    def _commit(
-        self, one: Held, moved: dict[ChunkAddress, ChunkRef], plan: Plan, origin: Origin
-    ) -> None:
+    def _commit(self, one: Held, moved: dict[ChunkAddress, ChunkRef], plan: Plan) -> None:
         manifests = [_rewritten(manifest, moved, plan) for manifest in one.manifests]
         manifests[-1] = reindexed(manifests[-1], manifests[:-1])
         check_cut(manifests)
-        refs = tuple(self._writing.rename(manifest, origin) for manifest in manifests)
+        refs = tuple(self._writing.rename(manifest, self._origin) for manifest in manifests)
         entry = replace(one.commit, manifests=refs, kind=kind_of_manifests(manifests))
 
-        def make(state: LogState) -> CommitEntry:
-            check_collector(state, self._generation.number)
-            if one.commit not in state.commits:
-                raise Fenced(f"the checkpoint of step {entry.step} changed during compaction")
-            return entry
-
         failpoint("compact.before_commit")
-        self._log.propose(make, writer=self._writer, clock=self._clock)
-        # Name the old files explicitly, because another lineage may have written them. A listing
-        # finds only the files of this lineage's generations.
-        self._holds.doomed |= {ref.path for ref in one.commit.manifests} | plan.packs.keys()
+        self._replace(one.commit, entry, plan.packs)
         failpoint("compact.committed")
 
 
@@ -345,9 +304,3 @@ def _place(ref: ChunkRef) -> ChunkAddress:
 
 def _aligned(num_bytes: int) -> int:
     return num_bytes + -num_bytes % ALIGN_BYTES
-
-
-def _width(stored: StoredPiece) -> int:
-    """Return a piece's element size, for the codec."""
-    width = min(8, ITEM_BYTES.get(stored.piece.dtype, 1))
-    return width // 2 if stored.piece.dtype.startswith("complex") else width

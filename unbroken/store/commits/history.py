@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from unbroken.compat.python import parse_time
-from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import CommitEntry, Keep, LogState
 from unbroken.core.ports import Tier
 from unbroken.store.commits.catalog import Catalog
@@ -63,8 +62,8 @@ class History:
         chosen = [
             one for one in commits if key_of(one) in reasons and key_of(one) not in kept_by_rules
         ]
-        needed = {path for commit in kept_by_rules.values() for path in self._files(commit)}
-        files = {key_of(commit): self._files(commit) for commit in chosen}
+        needed = {path for commit in kept_by_rules.values() for path in self._catalog.files(commit)}
+        files = {key_of(commit): self._catalog.files(commit) for commit in chosen}
 
         def own_bytes() -> int:
             sizes = {path: size for one in chosen for path, size in files[key_of(one)].items()}
@@ -88,12 +87,6 @@ class History:
 
     def _share_bytes(self, size_bytes: int) -> float:
         return FREE_SHARE * (free_bytes(self._tier) + size_bytes)
-
-    def _files(self, commit: CommitEntry) -> dict[str, int]:
-        sizes = {ref.path: ref.size_bytes for ref in commit.manifests}
-        with suppress(Damaged):  # a reader of that checkpoint gets the error
-            sizes |= self._catalog.pack_sizes(commit)
-        return sizes
 
 
 def free_bytes(tier: Tier) -> float:

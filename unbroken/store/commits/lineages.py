@@ -21,6 +21,7 @@ from unbroken.store.commits.catalog import Catalog, condemned_objects
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.logs.log import Key, Log, branch_of, key_of
 from unbroken.store.sealed import read_sealed
+from unbroken.store.tiers.traits import size_of
 
 _MAX_TRIES = 16
 """Attempts to read another lineage while its writer removes old checkpoints."""
@@ -47,11 +48,7 @@ def lineage_names(tier: Tier) -> list[str]:
 
 def is_marked(tier: Tier, lineage: str) -> bool:
     """Return whether the lineage is being removed, in which case readers ignore it and its log."""
-    try:
-        tier.size(paths.removal_mark(lineage))
-    except FileNotFoundError:
-        return False
-    return True
+    return size_of(tier, paths.removal_mark(lineage)) is not None
 
 
 def require_unmarked(tier: Tier, lineage: str) -> None:

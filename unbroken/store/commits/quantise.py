@@ -15,7 +15,6 @@ committed. Garbage collection then removes its files.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, get_args
@@ -26,34 +25,30 @@ from msgspec.structs import replace
 from unbroken.core.codec.lossy import Meter, Quantised, encode
 from unbroken.core.codec.planes import NEEDS_BASE
 from unbroken.core.codec.quantised import DTYPES, SECOND_MOMENTS, Scheme, domain_of
-from unbroken.core.errors import Fenced
 from unbroken.core.journal.records import (
     CommitEntry,
     Deviation,
-    Generation,
     LogState,
     Loss,
     Manifest,
     ManifestRef,
     Piece,
     StoredPiece,
-    Writer,
 )
 from unbroken.core.limits import CHUNK_BYTES, KEEP_NEWEST
-from unbroken.core.ports import Buffer, Clock, Nonces, Tier, failpoint
-from unbroken.store import paths
+from unbroken.core.ports import Buffer, Tier, failpoint
 from unbroken.store.commits.catalog import Catalog, Index
-from unbroken.store.commits.writing import ShareWriter
-from unbroken.store.logs.fence import Share, check_collector
-from unbroken.store.logs.holds import Hold, Holds
-from unbroken.store.logs.log import Key, Log, is_exact, key_of, visible
+from unbroken.store.commits.writing import Rewriter
+from unbroken.store.logs.fence import Share
+from unbroken.store.logs.holds import Hold
+from unbroken.store.logs.log import Key, is_exact, key_of, visible
 from unbroken.store.packs.chains import Located
 from unbroken.store.packs.deltas import Encoder, Encoding
-from unbroken.store.packs.index import reindexed
+from unbroken.store.packs.index import pack_ends, reindexed
 from unbroken.store.packs.layout import is_large
 from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_cut, is_cut_at_leaves, load_manifests
-from unbroken.store.packs.packs import Chunk, ChunkPosition, Origin
+from unbroken.store.packs.packs import Chunk, ChunkPosition
 from unbroken.store.packs.parts import AnyPart, LatePart, Part
 from unbroken.store.packs.shard_reader import ShardReader
 from unbroken.store.packs.shards import is_dcp_index, tensor_of, tensor_pointer
@@ -218,43 +213,20 @@ def _deviation(found: Deviation) -> str:
     )
 
 
-class Quantiser:
-    """Quantises checkpoints, oldest first. The caller must have opened `generation`.
-
-    The replaced files are added to `holds.doomed`, for garbage collection. `pause` is called before
-    each large tensor.
+class Quantiser(Rewriter):
+    """Quantises checkpoints, oldest first.
 
     Unchanged chunks are shared with the previous quantised checkpoint. Nothing is shared with exact
     checkpoints, because a few shared bytes would keep their packs alive.
     """
 
-    def __init__(
-        self,
-        tier: Tier,
-        log: Log,
-        holds: Holds,
-        generation: Generation,
-        *,
-        rules: Rules,
-        writer: Writer,
-        clock: Clock,
-        nonces: Nonces,
-        pause: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._pause = pause
-        self._tier = tier
-        self._log = log
-        self._holds = holds
-        self._generation = generation
-        self._rules = rules
-        self._writer = writer
-        self._clock = clock
-        self._writing = ShareWriter(tier, nonces, holds, threading.RLock())
-
-    def run(self, commit: CommitEntry) -> CommitEntry:
+    def run(
+        self, commit: CommitEntry, rules: Rules, pause: Callable[[], None] = lambda: None
+    ) -> CommitEntry:
         """Replace a checkpoint with its quantised form, and return the new commit.
 
-        Raises Damaged, with nothing changed, if the checkpoint is damaged.
+        `pause` is called before each large tensor. Raises Damaged, with nothing changed, if the
+        checkpoint is damaged.
         """
         manifests = load_manifests(self._tier, commit)
         previous = next(
@@ -269,8 +241,8 @@ class Quantiser:
         key = (-1, -1) if previous is None else key_of(previous)
         # A view of the log in which only that checkpoint offers chunks for reuse.
         state = replace(self._log.state, commits=() if previous is None else (previous,))
-        encoder = _Quantising(self._rules, self._tier, key, bases, _classify(manifests))
-        encoder.pause = self._pause
+        encoder = _Quantising(rules, self._tier, key, bases, _classify(manifests))
+        encoder.pause = pause
         written: list[tuple[Manifest, ManifestRef]] = []
         for exact in manifests:
             done = [manifest for manifest, _ in written]
@@ -289,7 +261,7 @@ class Quantiser:
         for manifest, _ in written:
             # Read the new checkpoint back, which verifies it, before it replaces the exact one.
             for _ in read_pieces(self._tier, manifest, manifest.pieces):
-                self._pause()
+                pause()
         failpoint("quantise.written")
         weights, moments = (encoder.meters[group].measured() for group in get_args(Group))
         entry = replace(
@@ -299,9 +271,8 @@ class Quantiser:
             state_root=root,
             loss=Loss(exact_root=commit.state_root, weights=weights, moments=moments),
         )
-        self._commit(
-            commit, entry, {chunk.pack for manifest in manifests for chunk in manifest.chunks}
-        )
+        self._replace(commit, entry, pack_ends(manifests))
+        failpoint("quantise.committed")
         return entry
 
     def _write(
@@ -317,31 +288,17 @@ class Quantiser:
             rank: [part for owner, part in parts if owner == rank] for rank in manifest.ranks
         }
         logical = [part for owner, part in parts if owner is None]
-        origin = Origin(self._generation.number, paths.nonce_hex(self._generation.nonce))
         return self._writing.write(
             share,
             logical,
             per_rank,
             index=index,
             hold=hold,
-            origin=origin,
+            origin=self._origin,
             encoder=encoder,
             partial=manifest.partial is not UNSET,
             summary=manifest.index,
         )
-
-    def _commit(self, commit: CommitEntry, entry: CommitEntry, packs: set[str]) -> None:
-        def make(state: LogState) -> CommitEntry:
-            check_collector(state, self._generation.number)
-            if commit not in state.commits:
-                raise Fenced(f"the checkpoint of step {commit.step} changed during quantisation")
-            return entry
-
-        self._log.propose(make, writer=self._writer, clock=self._clock)
-        self._holds.committed(entry)
-        # Garbage collection spares those of these files that other commits need.
-        self._holds.doomed |= {ref.path for ref in commit.manifests} | packs
-        failpoint("quantise.committed")
 
 
 class _Quantising(Encoder):

@@ -72,9 +72,7 @@ def only_of(tier: Tier, lineage: str) -> list[str]:
         else (base_commit(branch.step, branch.generation, branch.state_root, branch.manifests),)
     )
     for commit in (*base, *log.state.commits):
-        named |= {ref.path for ref in commit.manifests}
-        with suppress(Damaged):  # packs that another lineage wrote are left to that lineage
-            named |= catalog.packs(commit)
+        named.update(catalog.files(commit))
     origins = {paths.origin(g.nonce) for g in log.state.generations}
     found = [path for folder in (paths.MANIFESTS, paths.PACKS) for path in tier.list(folder)]
     going = [

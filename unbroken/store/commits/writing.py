@@ -14,29 +14,32 @@ only when a commit in the log names its manifest. Terms:
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from unbroken.core.codec.digest import digest
-from unbroken.core.errors import Permanent, Transient, Unsound
+from unbroken.core.errors import Fenced, Permanent, Transient, Unsound
 from unbroken.core.journal.records import (
     CheckpointIndex,
     ChunkRef,
+    CommitEntry,
     Extent,
     Generation,
+    LogState,
     Manifest,
     ManifestRef,
     StoredPiece,
+    Writer,
 )
-from unbroken.core.ports import Nonces, Tier, failpoint
+from unbroken.core.ports import Clock, Nonces, Tier, failpoint
 from unbroken.store import paths, sealed
 from unbroken.store.commits.catalog import Index
-from unbroken.store.logs.fence import Share
+from unbroken.store.logs.fence import Share, check_collector
 from unbroken.store.logs.holds import Hold, Holds
-from unbroken.store.logs.log import Key
+from unbroken.store.logs.log import Key, Log
 from unbroken.store.packs.chains import Located, tabulate
 from unbroken.store.packs.deltas import Encoder
 from unbroken.store.packs.derived import require_masters
@@ -268,6 +271,49 @@ class ShareWriter:
 
     def _name(self, origin: Origin) -> str:
         return paths.new_name(origin.nonce, self._nonces.nonce())
+
+
+class Rewriter:
+    """Replaces committed checkpoints with another form of them: the base of `Compactor` and
+    `Quantiser`.
+
+    The caller must have opened `generation`. A crash leaves only unreferenced files.
+    """
+
+    def __init__(
+        self,
+        log: Log,
+        holds: Holds,
+        generation: Generation,
+        *,
+        writer: Writer,
+        clock: Clock,
+        nonces: Nonces,
+    ) -> None:
+        self._tier = log.tier
+        self._log = log
+        self._holds = holds
+        self._origin = Origin(generation.number, paths.nonce_hex(generation.nonce))
+        self._writer = writer
+        self._clock = clock
+        self._writing = ShareWriter(log.tier, nonces, holds, threading.RLock())
+
+    def _replace(self, old: CommitEntry, new: CommitEntry, packs: Iterable[str]) -> None:
+        """Log `new` in place of `old`, and leave its manifests and `packs` to garbage collection.
+
+        That spares those which other commits need. They are named here because another lineage may
+        have written them, and a listing finds only the files of this lineage's generations.
+        """
+
+        def make(state: LogState) -> CommitEntry:
+            check_collector(state, self._origin.generation)
+            if old not in state.commits:
+                raise Fenced(f"the checkpoint of step {old.step} changed while it was rewritten")
+            return new
+
+        self._log.propose(make, writer=self._writer, clock=self._clock)
+        self._holds.committed(new)
+        self._holds.doomed.update(packs, (ref.path for ref in old.manifests))
 
 
 class _ChunkWriter:

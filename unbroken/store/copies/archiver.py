@@ -211,17 +211,14 @@ class Archiver:
         generation = newest_generation(self._destination.state)
         assert generation is not None
         quantiser = Quantiser(
-            self._destination.tier,
             self._destination,
             self._holds,
             generation,
-            rules=rules,
             writer=self._writer,
             clock=self._clock,
             nonces=SystemNonces(),
-            pause=pause,
         )
         # Fenced means that the job has restarted meanwhile, and the next call begins again. If
         # another job has taken the copy over instead, the next `CopyWriter.due` says so.
         with suppress(Fenced):
-            quantiser.run(commit)
+            quantiser.run(commit, rules, pause)

@@ -38,7 +38,6 @@ from unbroken.store.copies.copying import (
     read_run_facts,
     require_not_ahead,
     require_same_run,
-    size_of,
 )
 from unbroken.store.copies.failover import require_not_promoted
 from unbroken.store.copies.identity import require_separate, why_not_archive
@@ -54,7 +53,8 @@ from unbroken.store.copies.transfer import ArchiveTransfer
 from unbroken.store.logs.log import Log, key_of, newest_number, visible
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, tier_at
-from unbroken.store.tiers.single_writer import settled
+from unbroken.store.tiers.probe import settled
+from unbroken.store.tiers.traits import size_of
 
 RETRY_S = 5.0
 """How long a request is retried, beyond the storage client's own retries.

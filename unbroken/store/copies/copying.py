@@ -58,12 +58,13 @@ from unbroken.store.logs.fence import check_collector
 from unbroken.store.logs.holds import Holds
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.logs.log import Log, branch_of, key_of, newest_number, reach, visible
-from unbroken.store.packs.manifests import check_cut, load_manifest, load_manifests
+from unbroken.store.packs.index import pack_ends
+from unbroken.store.packs.manifests import check_sizes, load_manifests
 from unbroken.store.packs.packs import PackParts, packed
 from unbroken.store.pipeline import side_by_side
 from unbroken.store.sealed import read_bounded, read_sealed
 from unbroken.store.tiers.choose import name_of
-from unbroken.store.tiers.traits import replace_object
+from unbroken.store.tiers.traits import replace_object, size_of
 
 _JOURNAL_TAIL_BYTES = 2 << 20
 """How much of their common end is compared to tell that two journals are the same.
@@ -538,13 +539,6 @@ class CopyRetention:
         self._others = OtherLineages(destination.tier, destination.lineage)
         self.holds = Holds()
 
-    def discard_objects(self, objects: Iterable[str]) -> None:
-        """Have the next `delete_old_checkpoints` delete these objects of a failed copy.
-
-        An object stays if a checkpoint needs it by then.
-        """
-        self.holds.doomed.update(objects)
-
     def delete_old_checkpoints(
         self, keep_newest: int, known_generation: int, *, writer: Writer, clock: Clock
     ) -> list[str]:
@@ -610,21 +604,10 @@ def is_plausible(tier: Tier, commit: CommitEntry) -> bool:
 
     Reads no tensor data.
     """
-    try:
-        manifests = [load_manifest(tier, ref, commit) for ref in commit.manifests]
-        check_cut(manifests)  # they must be of one step, and have each rank once
-        for manifest in manifests:
-            for pack in {chunk.pack for chunk in manifest.chunks}:
-                end = max(
-                    chunk.offset + chunk.stored_bytes
-                    for chunk in manifest.chunks
-                    if chunk.pack == pack
-                )
-                if tier.size(pack) < end:
-                    return False
-    except (Damaged, FileNotFoundError, Permanent):
-        return False
-    return True
+    with suppress(Damaged):
+        check_sizes(tier, pack_ends(load_manifests(tier, commit)))
+        return True
+    return False
 
 
 def find_pack_damage(tier: Tier, path: str, manifests: Iterable[Manifest]) -> str:
@@ -687,11 +670,3 @@ def _conflicting_object(tier: Tier, path: str) -> Damaged:
         f"is another object in {name_of(tier)}: `unbroken repair` replaces it from the run's "
         "folder",
     )
-
-
-def size_of(tier: Tier, path: str) -> int | None:
-    """Return an object's size, or None if it does not exist."""
-    try:
-        return tier.size(path)
-    except FileNotFoundError:
-        return None

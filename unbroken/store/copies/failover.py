@@ -26,15 +26,11 @@ from unbroken.core.journal.records import (
 from unbroken.core.ports import Clock, Nonces
 from unbroken.store import paths
 from unbroken.store.commits.lineages import is_begun, lineage_names, require_unmarked
-from unbroken.store.copies.copying import (
-    is_plausible,
-    logged_generations,
-    require_not_ahead,
-    size_of,
-)
+from unbroken.store.copies.copying import is_plausible, logged_generations, require_not_ahead
 from unbroken.store.logs.journal import clone_journal, durable_head
 from unbroken.store.logs.log import Log, branch_of, key_of, newest_generation, reach, visible
 from unbroken.store.tiers.choose import name_of
+from unbroken.store.tiers.traits import size_of
 
 _PROMOTION_SOURCE = "failover"
 """The `source` of a promotion's generation entry. It is stored."""

@@ -17,9 +17,9 @@ from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.host.mounts import missing_mount
 from unbroken.core.ports import Tier
 from unbroken.store import paths
-from unbroken.store.copies.copying import size_of
 from unbroken.store.tiers.choose import name_of
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.traits import size_of
 
 
 def require_separate(folder: Tier, copy: Tier) -> None:

@@ -250,7 +250,7 @@ class Replica:
                 self._upload_through_spool(commit)
                 copier.commit_checkpoint(commit)
         except (Damaged, FileNotFoundError, StoreError) as error:
-            self._retention.discard_objects(objects)
+            self._retention.holds.doomed |= objects  # deleted unless a checkpoint needs them
             self._source.refresh()
             if isinstance(error, Transient) or commit in self._source.state.commits:
                 raise

@@ -32,6 +32,7 @@ from unbroken.core.ports import Buffer, SystemClock, Tier, failpoint
 from unbroken.store import paths
 from unbroken.store.sealed import BROKEN_INPUT, check_format
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.store.tiers.traits import size_of
 
 _MAGIC = "unbroken/journal"
 _FORMAT = 1
@@ -180,10 +181,7 @@ class JournalWriter:
         """Check that the file ends where the last durable line did, and not in a partial line or
         another writer's lines.
         """
-        try:
-            there = self._tier.size(self._path)
-        except FileNotFoundError:
-            there = 0
+        there = size_of(self._tier, self._path) or 0
         if there != self._durable_bytes:
             raise Permanent(
                 f"{self._path}: {there} bytes where {self._durable_bytes} were written: another "

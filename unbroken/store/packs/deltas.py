@@ -60,6 +60,11 @@ def is_full_due(
     return every_s is not None and age_s >= every_s
 
 
+def number_bytes(dtype: str) -> int:
+    """Return the bytes per number, which the codec needs. A complex element has two numbers."""
+    return min(8, ITEM_BYTES.get(dtype, 1)) // (2 if dtype.startswith("complex") else 1)
+
+
 @dataclass(frozen=True)
 class Encoding:
     """Compression settings: the longest delta chain (0 for no deltas) and the zstd level."""
@@ -161,11 +166,7 @@ class Encoder:
     def __call__(self, chunk: Chunk) -> tuple[Chunk, Located | None]:
         """Return the encoded chunk and its delta base."""
         place = chunk.place
-        # The codec needs the bytes per number. A complex element has two numbers.
-        width = 1 if place is None else min(8, ITEM_BYTES.get(place.piece.dtype, 1))
-        width = (
-            width // 2 if place is not None and place.piece.dtype.startswith("complex") else width
-        )
+        width = 1 if place is None else number_bytes(place.piece.dtype)
         base = None if place is None else self._base(place)
         # Choose from unverified bytes, so that the base is verified only if it is used.
         codec = choose(chunk.data, width, None if base is None else base.look())

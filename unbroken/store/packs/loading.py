@@ -24,7 +24,7 @@ from unbroken.core.codec.digest import digest, join_leaves, leaf_digest
 from unbroken.core.codec.halves import halve
 from unbroken.core.codec.lossy import unpack
 from unbroken.core.codec.planes import IDENTITY, Room
-from unbroken.core.errors import Damaged, Permanent
+from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import ChunkRef, Manifest, StoredPiece
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ports import Buffer, Tier
@@ -33,9 +33,8 @@ from unbroken.store.packs.derived import PieceKey, by_master
 from unbroken.store.packs.manifests import is_cut_at_leaves
 from unbroken.store.packs.packs import MAX_CHUNK_BYTES, Read, chunk_leaves, read_chunk
 from unbroken.store.pipeline import side_by_side
-from unbroken.store.sealed import unreadable
-from unbroken.store.tiers.into import reading
-from unbroken.store.tiers.prefetch import Range, foreseen
+from unbroken.store.sealed import required
+from unbroken.store.tiers.prefetch import Range, foreseen, reading
 
 AHEAD_BYTES = 16 << 20
 """From this size on chunks are read by several threads."""
@@ -92,10 +91,7 @@ def _halved(
 ) -> Buffer:
     """Derive a copy from its master's bytes, and verify it against its own digest."""
     assert copy.derived_from is not UNSET
-    memory = (
-        fresh(copy.size_bytes) if copy.size_bytes >= OWN_PAGES_BYTES else bytearray(copy.size_bytes)
-    )
-    view = memoryview(memory)[: copy.size_bytes]
+    view = allocate(copy.size_bytes)
     halve(copy.derived_from.rule, data, view)
     if digest(view) != copy.digest:
         path = chunks[master.extents[0].chunk].pack if master.extents else copy.piece.pointer
@@ -104,7 +100,7 @@ def _halved(
             f"piece {copy.piece.pointer}, derived from {master.piece.pointer}, does not match its "
             "digest",
         )
-    return view if isinstance(memory, mmap.mmap) else bytes(memory)
+    return view if len(view) >= OWN_PAGES_BYTES else bytes(view)
 
 
 def _read_stored(
@@ -180,6 +176,11 @@ def fresh(size: int) -> mmap.mmap:
     return memory
 
 
+def allocate(size: int) -> memoryview:
+    """Return `size` writable bytes, on pages of their own if they are many."""
+    return memoryview(fresh(size) if size >= OWN_PAGES_BYTES else bytearray(size))[:size]
+
+
 def _is_row(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
     """Return True for a large piece of whole, distinct chunks, which can be read in place.
 
@@ -197,13 +198,8 @@ def _is_row(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
 
 def _fill(tier: Tier, chunk: ChunkRef, view: memoryview) -> None:
     """Read a chunk's stored bytes into `view`."""
-    try:
-        with reading(tier, chunk.pack) as read_into:
-            count = read_into(chunk.offset, view)
-    except FileNotFoundError:
-        raise Damaged(chunk.pack, "missing") from None
-    except Permanent as error:
-        raise unreadable(chunk.pack, error) from error
+    with required(chunk.pack), reading(tier, chunk.pack) as read_into:
+        count = read_into(chunk.offset, view)
     if count < len(view):
         raise Damaged(chunk.pack, f"cut short: {count} of {len(view)} bytes at {chunk.offset}")
 
@@ -323,12 +319,7 @@ def check_claim(stored: StoredPiece, chunks: Chunks) -> None:
 def assemble(stored: StoredPiece, chunks: Chunks) -> Buffer:
     """A piece's bytes, verified."""
     check_claim(stored, chunks)
-    memory = (
-        fresh(stored.size_bytes)
-        if stored.size_bytes >= OWN_PAGES_BYTES
-        else bytearray(stored.size_bytes)
-    )
-    piece = memoryview(memory)[: stored.size_bytes]
+    piece = allocate(stored.size_bytes)
     start = 0
     leaves = []
     for extent in stored.extents:
@@ -342,7 +333,7 @@ def assemble(stored: StoredPiece, chunks: Chunks) -> Buffer:
     if start != stored.size_bytes or value != stored.digest:
         path = chunks.refs[stored.extents[0].chunk].pack if stored.extents else stored.piece.pointer
         raise Damaged(path, f"piece {stored.piece.pointer} does not match its digest")
-    return piece if isinstance(memory, mmap.mmap) else bytes(memory)
+    return piece if len(piece) >= OWN_PAGES_BYTES else bytes(piece)
 
 
 def _is_repeating(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:

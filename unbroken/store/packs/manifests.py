@@ -11,7 +11,7 @@ last one holds.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Literal
 
@@ -37,7 +37,7 @@ from unbroken.store.packs.derived import check_derived
 from unbroken.store.packs.index import check_against, check_index, root_of
 from unbroken.store.packs.packs import ALIGN_BYTES, MAX_CHUNK_BYTES
 from unbroken.store.packs.shards import check_partials, check_shard, is_dcp_index
-from unbroken.store.sealed import read_bounded, unseal
+from unbroken.store.sealed import read_bounded, required, unseal
 
 _FEW, _READERS = 4, 16
 """More than `_FEW` manifests are loaded by `_READERS` threads."""
@@ -108,10 +108,8 @@ def load_written(tier: Tier, ref: ManifestRef, whoever: str) -> Manifest:
     """
     if paths.manifest_name(ref.path) is None:
         raise Damaged(ref.path, "is not the name of a manifest")
-    try:
+    with required(ref.path):
         raw = read_bounded(tier, ref.path)
-    except FileNotFoundError:
-        raise Damaged(ref.path, "missing") from None
     if len(raw) != ref.size_bytes or digest(raw) != ref.digest:
         raise Damaged(ref.path, f"is not the file that {whoever} names")
     manifest = unseal("manifest", raw, Manifest, ref.path)
@@ -161,6 +159,15 @@ def load_manifests(tier: Tier, commit: CommitEntry) -> list[Manifest]:
             f"checkpoint of step {commit.step}", "its state root does not follow from its manifests"
         )
     return manifests
+
+
+def check_sizes(tier: Tier, ends: Mapping[str, int]) -> None:
+    """Raise Damaged unless each file of `ends` has at least that many bytes. Reads no data."""
+    for path, end in ends.items():
+        with required(path):
+            size = tier.size(path)
+        if size < end:
+            raise Damaged(path, f"cut short: {size} bytes where at least {end} must be")
 
 
 def check_cut(manifests: Sequence[Manifest]) -> str:

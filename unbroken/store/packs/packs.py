@@ -29,7 +29,7 @@ from msgspec import UNSET, Struct
 from unbroken.core.codec.digest import join_leaves, leaf_digest, text_digest
 from unbroken.core.codec.lossy import decode
 from unbroken.core.codec.planes import IDENTITY, NEEDS_BASE
-from unbroken.core.errors import Damaged, Permanent
+from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import ChunkRef, Count, Digest, Piece
 from unbroken.core.limits import LEAF_BYTES, PACK_BYTES
 from unbroken.core.ports import Buffer, Tier
@@ -41,8 +41,8 @@ from unbroken.store.sealed import (
     FORMAT,
     SQUEEZED_FORMAT,
     check_format,
+    required,
     squeeze,
-    unreadable,
     unsqueezed,
 )
 
@@ -370,7 +370,8 @@ def packed(ref: ChunkRef) -> Packed:
 
 
 def _read_footer(tier: Tier, path: str, header: bytes) -> tuple[int, bytes, list[Packed]]:
-    size = _size(tier, path)
+    with required(path):
+        size = tier.size(path)
     trailer = _read(tier, path, max(0, size - _TRAILER.size), _TRAILER.size)
     offset, length, digest, end = _TRAILER.unpack(trailer)
     if (
@@ -405,24 +406,11 @@ def _parse_header(raw: bytes, path: str) -> Origin:
 
 
 def _read(tier: Tier, path: str, offset: int, length: int) -> bytes:
-    try:
+    with required(path):
         data = tier.read(path, offset, length)
-    except FileNotFoundError:
-        raise Damaged(path, "missing") from None
-    except Permanent as e:
-        raise unreadable(path, e) from e
     if len(data) != length:
         raise Damaged(path, f"cut short: {len(data)} of {length} bytes at {offset}")
     return data
-
-
-def _size(tier: Tier, path: str) -> int:
-    try:
-        return tier.size(path)
-    except FileNotFoundError:
-        raise Damaged(path, "missing") from None
-    except Permanent as e:
-        raise unreadable(path, e) from e
 
 
 def _digest(header: bytes, footer: bytes) -> bytes:

@@ -15,7 +15,7 @@ import numpy as np
 from unbroken.core.journal.records import StoredPiece
 from unbroken.core.ports import Buffer
 from unbroken.core.tensors.boxes import Box, misfit
-from unbroken.store.packs.loading import OWN_PAGES_BYTES, fresh
+from unbroken.store.packs.loading import allocate
 
 Array = np.ndarray[Any, Any]
 
@@ -72,8 +72,7 @@ def join(want: Box, parts: Sequence[tuple[Box, Buffer]], item: int) -> memoryvie
     needed = {place: common for place in found if (common := place.common(want))}
     if reason := misfit(want, needed.values()):
         raise ValueError(reason)
-    size = want.volume * item
-    memory = memoryview(fresh(size) if size >= OWN_PAGES_BYTES else bytearray(size))[:size]
+    memory = allocate(want.volume * item)
     out = np.frombuffer(memory, np.uint8).reshape(*want.shape, item)
     for place, common in needed.items():
         out[common.slices(want)] = np.frombuffer(found[place], np.uint8).reshape(

@@ -26,8 +26,8 @@ from unbroken.store.packs.loading import (
     OWN_PAGES_BYTES,
     READ_THREADS,
     Chunks,
+    allocate,
     check_claim,
-    fresh,
     read_pieces,
 )
 from unbroken.store.packs.manifests import is_cut_at_leaves
@@ -238,9 +238,7 @@ class ShardReader:
 
         def targets() -> Iterator[_Span]:
             for position, size in enumerate(sizes):
-                rows = allocated[position] = memoryview(
-                    fresh(size) if size >= OWN_PAGES_BYTES else bytearray(size)
-                )[:size]
+                rows = allocated[position] = allocate(size)
                 for number, start, end in ranges[position]:
                     is_direct = (
                         end - start == chunks.refs[number].raw_bytes

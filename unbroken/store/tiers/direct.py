@@ -17,7 +17,7 @@ import os
 from collections.abc import Iterator
 
 from unbroken.core.ports import Buffer
-from unbroken.store.tiers.into import ReadInto
+from unbroken.store.tiers.prefetch import ReadInto
 
 BLOCK_BYTES = 8 << 20
 """Size of one write: enough for the device's full bandwidth, and small enough to keep as

@@ -40,7 +40,7 @@ from unbroken.core.host.os import (
 from unbroken.core.ports import Buffer, Nonces, SystemClock, SystemNonces, failpoint, unix_time
 from unbroken.store.paths import PACKS, is_inside
 from unbroken.store.tiers.direct import BlockWriter, past_cache
-from unbroken.store.tiers.into import ReadInto
+from unbroken.store.tiers.prefetch import ReadInto
 
 _PASSING = frozenset(
     {

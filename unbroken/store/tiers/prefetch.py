@@ -1,18 +1,20 @@
-"""Start known reads early and in parallel to hide an object store's latency.
+"""Read many ranges of packs quickly, from a folder or a bucket.
 
-Nearby ranges share one request.
+In a folder, the packs stay open, because opening one costs a dozen system calls and a request to
+the server of a shared file system. In a bucket, reads start early and in parallel to hide its
+latency, and nearby ranges share one request.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from typing import cast
 
 from unbroken.core.ports import Tier
-from unbroken.store.tiers.kept_open import KeptOpen
 from unbroken.store.tiers.traits import traits_of
 from unbroken.store.tiers.wrapper import WrappedTier
 
@@ -24,6 +26,31 @@ BLOCK_BYTES = 8 << 20
 
 _GAP_BYTES = 64 << 10
 """Read across a gap of up to this size to save a request."""
+
+MAX_IDLE = 8
+"""Reads move through the packs in order, so few need to stay open."""
+
+ReadInto = Callable[[int, memoryview], int]
+"""Fills a view from an offset of an object, and returns the number of bytes read.
+
+That is fewer than the view holds at the end of the object. Raises as `Tier.read` does.
+"""
+
+
+def reading(tier: Tier, path: str) -> AbstractContextManager[ReadInto]:
+    """Open an object as a `ReadInto` function, which several threads may call.
+
+    This uses the tier's `reading` method if it has one, and otherwise copies from `read`.
+    """
+    if hasattr(tier, "reading"):
+        return cast("AbstractContextManager[ReadInto]", tier.reading(path))
+
+    def read_into(offset: int, view: memoryview) -> int:
+        data = tier.read(path, offset, len(view))
+        view[: len(data)] = data
+        return len(data)
+
+    return nullcontext(read_into)
 
 
 @contextmanager
@@ -46,6 +73,45 @@ def foreseen(tier: Tier, ranges: Iterable[Range]) -> Iterator[Tier]:
         yield early
     finally:
         early.stop()
+
+
+class KeptOpen(WrappedTier):
+    """A tier whose `reading` reuses open objects until `close`. Thread-safe."""
+
+    def __init__(self, tier: Tier) -> None:
+        super().__init__(tier)
+        self._lock = threading.Lock()
+        self._open: dict[str, tuple[ReadInto, ExitStack]] = {}
+        self._users: Counter[str] = Counter()
+        self._max_idle = MAX_IDLE
+
+    @contextmanager
+    def reading(self, path: str) -> Iterator[ReadInto]:
+        """Yield a function that reads the object into a buffer, and open the object if needed."""
+        with self._lock:
+            if path not in self._open:
+                stack = ExitStack()
+                self._open[path] = stack.enter_context(reading(self._tier, path)), stack
+            # The last entry is the most recently used.
+            read_into, _ = self._open[path] = self._open.pop(path)
+            self._users[path] += 1
+        try:
+            yield read_into
+        finally:
+            with self._lock:
+                self._users[path] -= 1
+                self._close_idle()
+
+    def close(self) -> None:
+        """Close all objects. One that a thread is still reading is closed when it has finished."""
+        with self._lock:
+            self._max_idle = 0
+            self._close_idle()
+
+    def _close_idle(self) -> None:
+        idle = [path for path in self._open if not self._users[path]]
+        for path in idle[: max(0, len(idle) - self._max_idle)]:
+            self._open.pop(path)[1].close()
 
 
 class _Early(WrappedTier):

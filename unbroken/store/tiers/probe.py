@@ -1,4 +1,4 @@
-"""Test a bucket before a run is written to it. `single_writer.settled` acts on the result.
+"""Test a bucket before a run is written to it. `settled` acts on the result.
 
 The commit log relies on put-if-absent, and some servers accept a conditional put but ignore its
 condition.
@@ -7,14 +7,23 @@ condition.
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from unbroken.core.errors import StoreError
-from unbroken.core.ports import Nonces, SystemNonces, Tier
+from unbroken.core.errors import Permanent, StoreError
+from unbroken.core.ports import Buffer, Nonces, SystemNonces, Tier
+from unbroken.store.pipeline import side_by_side
+from unbroken.store.tiers.traits import size_of
+from unbroken.store.tiers.wrapper import WrappedTier
 
 _RACERS = 4
 _WAIT_S = 120.0
+
+LOWER_LEVEL = (
+    "this store has no conditional puts, so it cannot exclude a second writer: make sure that "
+    "only one job writes"
+)
 
 
 @dataclass(frozen=True)
@@ -26,6 +35,37 @@ class Probe:
 
     conditional_put: bool
     faults: tuple[str, ...]
+
+
+class SingleWriterTier(WrappedTier):
+    """Wraps a store without conditional writes, and rejects `create` for an existing name.
+
+    Costs one `size` per `create`. Two simultaneous writers can still overwrite each other, so the
+    caller must ensure that there is only one.
+    """
+
+    def create(self, path: str, parts: Iterable[Buffer]) -> int:
+        if size_of(self._tier, path) is not None:
+            raise FileExistsError(path)
+        return self._tier.create(path, parts)
+
+
+def settled(tier: Tier, nonces: Nonces | None = None) -> tuple[Tier, str]:
+    """Probe a tier with about 25 requests. Returns the tier to write through, and a warning or "".
+
+    Raises Permanent if the store cannot hold a run safely, and StoreError if it cannot be used at
+    all.
+    """
+    found = probe(tier, nonces)
+    if not found.faults:
+        return tier, ""
+    if found.conditional_put:
+        raise Permanent(f"this store is unsafe for checkpoints: {'; '.join(found.faults)}")
+    careful = SingleWriterTier(tier)
+    others = [fault for fault in probe(careful, nonces).faults if "put-if-absent" not in fault]
+    if others:
+        raise Permanent(f"this store is unsafe for checkpoints: {'; '.join(others)}")
+    return careful, LOWER_LEVEL
 
 
 def probe(tier: Tier, nonces: Nonces | None = None) -> Probe:
@@ -67,27 +107,16 @@ def _again(tier: Tier, path: str) -> list[str]:
 
 
 def _race(tier: Tier, path: str) -> list[str]:
-    won: list[int] = []
-    errors: list[StoreError] = []
     gate = threading.Barrier(_RACERS)
 
-    def put(i: int) -> None:
+    def put(i: int) -> list[int]:
         gate.wait(_WAIT_S)
-        try:
+        with suppress(FileExistsError):
             tier.create(path, [b"%d" % i])
-            won.append(i)
-        except FileExistsError:
-            pass
-        except StoreError as error:
-            errors.append(error)
+            return [i]
+        return []
 
-    threads = [threading.Thread(target=put, args=(i,), daemon=True) for i in range(_RACERS)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(_WAIT_S)
-    if errors:
-        raise errors[0]
+    won = [i for found in side_by_side(range(_RACERS), put, _RACERS) for i in found]
     if len(won) != 1 or tier.read(path) != b"%d" % won[0]:
         return [
             f"put-if-absent does not hold: of {_RACERS} creates of one name at once {len(won)} "

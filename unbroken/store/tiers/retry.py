@@ -14,6 +14,7 @@ import tenacity
 
 from unbroken.core.errors import Permanent, Transient
 from unbroken.core.ports import Buffer, Clock, Nonces, SystemClock, SystemNonces, Tier
+from unbroken.store.tiers.traits import size_of
 from unbroken.store.tiers.wrapper import WrappedTier
 
 T = TypeVar("T")
@@ -99,19 +100,14 @@ class RetryTier(WrappedTier):
 
     def append(self, path: str, data: Buffer) -> None:
         before: int | None = None
-        is_unsure = False
 
         def act() -> None:
-            nonlocal before, is_unsure
+            nonlocal before
             if before is None:
-                before = self._size_or_none(path)
-            elif is_unsure and self._has_been_added(path, before, data):
+                before = size_of(self._tier, path) or 0
+            elif self._has_been_added(path, before, data):  # by the attempt that has failed
                 return
-            try:
-                self._tier.append(path, data)
-            except Transient:
-                is_unsure = True
-                raise
+            self._tier.append(path, data)
 
         with self._appending:
             self._again(act)
@@ -148,28 +144,18 @@ class RetryTier(WrappedTier):
             act, self._total_s, self._clock, self._nonces, first_s=self._first_s, max_s=self._max_s
         )
 
-    def _size_or_none(self, path: str) -> int:
-        """Return the object's size, or -1 if it is missing."""
-        try:
-            return self._tier.size(path)
-        except FileNotFoundError:
-            return -1
-
     def _has_been_added(self, path: str, before: int, data: Buffer) -> bool:
         """Return True if a failed append took effect.
 
         Raises Permanent if it did so partly, because a retry would corrupt the object.
         """
-        now = self._size_or_none(path)
-        start = max(0, before)
-        if now == start + len(memoryview(data).cast("B")) and self._tier.read(path, start) == bytes(
-            data
-        ):
+        now = size_of(self._tier, path)
+        if now == before + memoryview(data).nbytes and self._tier.read(path, before) == bytes(data):
             return True
-        if now in (before, start):
+        if (now or 0) == before:
             return False
         raise Permanent(
-            f"{path}: {now} bytes after an append to {start} that failed: it was written only in "
+            f"{path}: {now} bytes after an append to {before} that failed: it was written only in "
             "part"
         )
 

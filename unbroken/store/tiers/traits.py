@@ -1,4 +1,4 @@
-"""The optional capabilities of a tier, such as bulk deletes, and helpers that work without them."""
+"""The optional capabilities of a tier, such as bulk deletes, and helpers that work on any tier."""
 
 from __future__ import annotations
 
@@ -69,3 +69,11 @@ def traits_of(tier: object) -> Traits:
     """The `traits` that a tier states."""
     found = getattr(tier, "traits", None)
     return found if isinstance(found, Traits) else Traits()
+
+
+def size_of(tier: Tier, path: str) -> int | None:
+    """Return an object's size, or None if it does not exist."""
+    try:
+        return tier.size(path)
+    except FileNotFoundError:
+        return None
