@@ -31,7 +31,7 @@ SHARED = [
     "training.live_state:LiveState.stored_pieces",
     "training.session.persistence:Persistence.drops_incomplete_snapshot",
     "training.snapshots.snapshotter:Snapshotter.take",
-    "training.session.reporter:Reporter.send",
+    "training.session.step_journal:StepJournal._send_metrics",
     "training.integrity.monitor:IntegrityMonitor.check_live_state",
     "agent.heartbeat:Heartbeat.begin",
 ]

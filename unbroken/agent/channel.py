@@ -13,8 +13,9 @@ import contextlib
 import os
 import socket
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -39,6 +40,8 @@ MAX_DESCRIPTORS = 128
 RETRY_S = 0.01
 MAX_STARTS = 3
 MAX_LOG_BYTES = 1 << 20
+T = TypeVar("T")
+
 LOG_TAIL_BYTES = 2000
 
 _clock = SystemClock()
@@ -180,6 +183,21 @@ class Channel:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
+
+
+def in_packets(items: Iterable[T], room_bytes: int) -> Iterator[tuple[T, ...]]:
+    """Split a long list into packets of at most `room_bytes` as JSON, one for each message."""
+    packet: list[T] = []
+    used_bytes = 0
+    for item in items:
+        size_bytes = len(msgspec.json.encode(item)) + 1
+        if packet and used_bytes + size_bytes > room_bytes:
+            yield tuple(packet)
+            packet, used_bytes = [], 0
+        packet.append(item)
+        used_bytes += size_bytes
+    if packet:
+        yield tuple(packet)
 
 
 def encode(message: Message) -> bytes:

@@ -220,6 +220,26 @@ class AgentClient:
                     raise
             clock.sleep(ENDING_S)
 
+    @classmethod
+    def observe(
+        cls,
+        directory: str,
+        lineage: str,
+        first_rank: int,
+        clock: Clock,
+        timeout_s: float = REPLY_TIMEOUT_S,
+    ) -> AgentClient:
+        """Connect to a running agent as an observer, which does not keep it alive."""
+        return cls.open(
+            directory,
+            Hello(role="observer", pid=os.getpid()),
+            clock,
+            start=False,
+            lineage=lineage,
+            first_rank=first_rank,
+            timeout_s=timeout_s,
+        )
+
     def send(self, message: Message, fds: Sequence[int] = ()) -> None:
         """Send without awaiting a reply.
 
@@ -230,6 +250,11 @@ class AgentClient:
         except (ConnectionError, TimeoutError) as error:
             self.lost = f"the node agent has gone: {error}"
             raise AgentLost(self.lost) from error
+
+    def send_note(self, name: str, facts: dict[str, Any]) -> None:
+        """Report an event to the agent. If the agent is gone, only `lost` is set."""
+        with contextlib.suppress(AgentLost):
+            self.send(Note(name=name, at={}, facts=facts))
 
     def ask(
         self,
@@ -258,7 +283,7 @@ class AgentClient:
                 return message, fds
             if isinstance(message, Error):
                 raise as_exception(message)
-            self._note(message)
+            self._on_notification(message)
 
     def retry(self, refuse: Refuse, why: Exception, is_moot: Callable[[], bool] = bool) -> Verdict:
         """Vote to retry a failed step in place, and return the verdict if it allows that.
@@ -308,7 +333,7 @@ class AgentClient:
                 message, _ = self._receive(0.0)
             except (TimeoutError, AgentLost):
                 return
-            self._note(message)
+            self._on_notification(message)
 
     def wait_for_step(self, step: int, timeout_s: float, *, milestone: bool = False) -> None:
         """Wait until the checkpoint of `step` is committed, as a milestone if requested.
@@ -322,9 +347,8 @@ class AgentClient:
             self, self._clock, f"until the checkpoint of step {step} is durable", timeout_s
         )
         self.poll()
-        stored = "last_milestone" if milestone else "last_committed"
         # A commit from before this connection produces no notification.
-        committed = patience.ask().get(stored)
+        committed = patience.ask().get("last_milestone" if milestone else "last_committed")
         if self.lost is None and isinstance(committed, int) and committed >= step:
             self._newest[milestone] = max(committed, self._newest.get(milestone, -1))
             return
@@ -362,15 +386,14 @@ class AgentClient:
             except (TimeoutError, AgentLost):
                 patience.look()
                 continue
-            self._note(message)
+            self._on_notification(message)
 
     def write_again(self, step: int, timeout_s: float, *, milestone: bool) -> None:
         """Like `wait_for_step`, but have the agent retry a write that the storage has failed."""
         last = (step, milestone)
         if self.lost is None and self.has_met_outage(*last):
             self.failures = [one for one in self.failures if (one.step, one.milestone) != last]
-            with contextlib.suppress(AgentLost):
-                self.send(Note(name=WRITE_AGAIN, at={}))
+            self.send_note(WRITE_AGAIN, {})
         self.wait_for_step(step, timeout_s, milestone=milestone)
 
     def has_met_outage(self, step: int, milestone: bool) -> bool:
@@ -462,7 +485,7 @@ class AgentClient:
             raise AgentLost(self.lost) from error
         return message, list(fds)
 
-    def _note(self, message: Message) -> None:
+    def _on_notification(self, message: Message) -> None:
         """Record or log a notification: a message that answers no request of this client."""
         if isinstance(message, Note) and message.name == NEWS_KEY:
             tell = logger.info if message.facts.get("is_over") else logger.warning
@@ -533,23 +556,12 @@ def ask_agent(
     """Connect to an agent as an observer, deliver `notes`, and ask for its status. `run` is the
     agent's (folder, lineage, first rank).
 
-    Returns its status, or None if none answers.
-
-    An observer does not keep the agent alive.
+    Returns None if no agent answers.
     """
     if run is None:
         return None
-    hello = Hello(role="observer", pid=os.getpid())
     with contextlib.suppress(*AGENT_ERRORS):
-        client = AgentClient.open(
-            run[0],
-            hello,
-            SystemClock(),
-            start=False,
-            lineage=run[1],
-            first_rank=run[2],
-            timeout_s=STATUS_TIMEOUT_S,
-        )
+        client = AgentClient.observe(*run, SystemClock(), STATUS_TIMEOUT_S)
         with contextlib.closing(client):
             for note in notes:
                 client.send(note)

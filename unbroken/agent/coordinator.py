@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import heapq
 import itertools
-import os
 import socket
 from collections import deque
 from typing import Any
@@ -34,7 +33,7 @@ from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.replication import Copier
 from unbroken.agent.scrub import Scrub
 from unbroken.agent.server import Client
-from unbroken.agent.service import SHORT_TICK_S, NodeAgent, only_workers, say
+from unbroken.agent.service import SHORT_TICK_S, Answer, NodeAgent, only_workers, say
 from unbroken.agent.startup import StartHandler
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core.errors import Fenced, UnbrokenError
@@ -95,23 +94,23 @@ class Coordinator(NodeAgent):
         self._clocks_due_s = 0.0
         self._holders: dict[str, Any] = {}
         self._shortages: dict[str, str] = {}
+        self._add_services(self._registry)
+        self._starts = StartHandler(folder, self._registry, self._tasks, self._local, say)
         self._answers |= {
-            m.Retain: self._retain,
-            m.Begin: self._begin,
-            m.Replan: self._replan,
-            m.Bad: self._bad,
-            m.Listen: self._listen,
-            m.Opened: self._opened,
-            m.Release: self._release,
+            m.Retain: _only_rank_0(self._retain),
+            m.Begin: _only_rank_0(self._begin),
+            m.Replan: _only_rank_0(self._starts.replan),
+            m.Bad: _only_rank_0(self._starts.replan_after_failed_restore),
+            m.Listen: _only_rank_0(self._listen),
+            m.Opened: _only_rank_0(self._opened),
+            m.Release: _only_rank_0(self._release),
+            m.Journal: _only_rank_0(self._journal),
             m.Ready: self._ready,
-            m.Journal: self._journal,
             m.Refuse: self._refuse,
             m.Status: self._status,
             m.Note: self._note,
             m.Fallback: self._fallback,
         }
-        self._add_services(self._registry)
-        self._starts = StartHandler(folder, self._registry, self._tasks, self._local, say)
         if self._local.is_on:
             self._registry.local.own_state = lambda: self._local.state
         self._registry.persister.start()
@@ -333,9 +332,7 @@ class Coordinator(NodeAgent):
         if (failure := self._copy_news.failure) is not None:
             step = self._registry.last_applied or 0
             self._registry.write_events([COPY_LEFT_FAILING.record(step, structs.asdict(failure))])
-        self._registry.write_events(
-            [_event(note, self._registry.last_applied or 0) for note in self._notes]
-        )
+        self._registry.write_events(self._events(*self._notes))
         self._scrub.stop()
         self._local.close(self._registry.facts()["last_committed"])
         is_durable = self._registry.stop()
@@ -366,7 +363,6 @@ class Coordinator(NodeAgent):
 
     def _retain(self, client: Client, message: m.Retain | m.Begin) -> None:
         """Collect the ids of the starting job's followers. A large job needs several messages."""
-        only_rank_0(client)
         if client is not self._retained_by:  # an earlier rank 0 may have died before its `Begin`
             self._retained = set()
             self._retained_by = client
@@ -381,16 +377,7 @@ class Coordinator(NodeAgent):
         self._followers.retain(followers)
         self._starts.begin(client, message, followers)
 
-    def _replan(self, client: Client, message: m.Replan) -> None:
-        only_rank_0(client)
-        self._starts.replan(client, message)
-
-    def _bad(self, client: Client, message: m.Bad) -> None:
-        only_rank_0(client)
-        self._starts.bad(client, message)
-
     def _opened(self, client: Client, message: m.Opened) -> None:
-        only_rank_0(client)
         self.fetches.drop()
         self._memory.holders = HolderIndex()
         base = self._folder.planned()
@@ -405,14 +392,12 @@ class Coordinator(NodeAgent):
         client.send(structs.replace(message, entry=journal.generation))
 
     def _release(self, client: Client, message: m.Release) -> None:
-        only_rank_0(client)
         self.fetches.drop()
         self._folder.release()  # syncs the journal, which `forget` abandons
         self._registry.forget()
         client.send(message)
 
     def _listen(self, client: Client, message: m.Listen) -> None:
-        only_rank_0(client)
         self._folder.take_lease()
         invitation = self._followers.listen(self._directory, self._folder.lineage, message.host)
         client.send(structs.replace(invitation, search=self._starts.search))
@@ -423,8 +408,7 @@ class Coordinator(NodeAgent):
         self._registry.settle(self._absent)
 
     def _journal(self, client: Client, message: m.Journal) -> None:
-        only_rank_0(client)
-        self._current(message.generation)
+        self._require_current(message.generation)
         self._registry.journal(message.records)
         for record in message.records:
             if isinstance(record, StepRecord):
@@ -440,37 +424,32 @@ class Coordinator(NodeAgent):
 
         An event without a case here, such as a restart, is kept for the next generation's journal.
         """
-        if note.name == UNPROTECTED.name:
-            self._registry.note_unprotected(note.facts)
-            return
-        if note.name == m.WRITE_AGAIN:
-            self._registry.write_final_again()
-            return
-        if note.name == m.SAVE:
-            self._server.tell(note, rank=0)
-            return
-        if note.name == LAG:
-            self._registry.lags.note(note.facts, self._registry.generation)
-            return
+        registry = self._registry
         if note.name == GAVE_UP.name:
-            self._registry.end_restart()
-        # After the launcher has given up, no generation follows, and the user may run
-        # `unbroken status` at once.
-        if note.name == GAVE_UP.name and self._registry.last_applied is not None:
-            self._registry.write_events(
-                [_event(one, self._registry.last_applied) for one in (*self._notes, note)],
-                at_once=True,
-            )
+            registry.end_restart()
+        if note.name == UNPROTECTED.name:
+            registry.note_unprotected(note.facts)
+        elif note.name == m.WRITE_AGAIN:
+            registry.write_final_again()
+        elif note.name == m.SAVE:
+            self._server.tell(note, rank=0)
+        elif note.name == LAG:
+            registry.lags.note(note.facts, registry.generation)
+        elif note.name == GAVE_UP.name and registry.last_applied is not None:
+            # No generation follows, and the user may run `unbroken status` at once.
+            registry.write_events(self._events(*self._notes, note), at_once=True)
             self._notes.clear()
-            return
-        if note.name in (LINK_DOWN.name, *FINDINGS):
-            self._registry.write_events([_event(note, self._registry.last_applied or 0)])
-            return
-        if note.name != HEALTH.name or self._server.worker(0) is None:
+        elif note.name in (LINK_DOWN.name, *FINDINGS):
+            registry.write_events(self._events(note))
+        elif note.name == HEALTH.name and self._server.worker(0) is not None:
+            registry.write_events(self._events(note))
+            self._server.tell(note, rank=0)  # it may ask for a snapshot
+        else:
             self._notes.append(note)
-            return
-        self._registry.write_events([_event(note, self._registry.last_applied or 0)])
-        self._server.tell(note, rank=0)  # it may ask for a snapshot
+
+    def _events(self, *notes: m.Note) -> list[EventRecord]:
+        """Return the notes as journal events of the last applied step."""
+        return [_event(one, self._registry.last_applied or 0) for one in notes]
 
     def _fallback(self, client: Client, message: m.Fallback) -> None:
         self._judge.restart_s = message.restart_s
@@ -480,36 +459,30 @@ class Coordinator(NodeAgent):
             self._registry.end_restart()
         if message.ends and client.rank >= 0 and self._registry.phase == "idle":
             self._copier.finish()
-        facts = {"pid": os.getpid(), "directory": self._directory, "failures": list(self._failures)}
-        facts["members"] = heapq.nsmallest(
-            MAX_MEMBERS_SHOWN, [*self._server.ranks, *self._followers.ranks]
-        )
-        facts["workers"] = self._num_workers()
-        facts |= self._troubles() | {
-            "is_busy": self._tasks.is_under_way or self._registry.persisting is not None
+        ranks = [*self._server.ranks, *self._followers.ranks]
+        facts = {
+            **self._status_facts(),
+            **self._troubles(),
+            "directory": self._directory,
+            "failures": list(self._failures),
+            "members": heapq.nsmallest(MAX_MEMBERS_SHOWN, ranks),
+            "workers": len(ranks),
+            "is_busy": self._tasks.is_under_way or self._registry.persisting is not None,
+            "copy": self._copier.facts(),
+            **self._registry.facts(),
+            **self._judge.facts(),
         }
-        facts["rank_times"] = self._watchdog.rank_times()
-        facts["between_steps"] = self._watchdog.between_steps()
-        facts["copies_from"] = self._memory.copies_from
         if message.takes_news:
             facts[NEWS_KEY] = to_builtins(self._copy_news.take_for_alerts())
-        client.send(
-            m.StatusReply(
-                phase=self._registry.phase,
-                facts=facts
-                | {"hang": self._watchdog.facts, "copy": self._copier.facts()}
-                | self._registry.facts()
-                | self._judge.facts(),
-            )
-        )
+        client.send(m.StatusReply(phase=self._registry.phase, facts=facts))
 
     def _require_own(self, client: Client, message: m.Ready | m.Refuse) -> None:
         only_workers(client)
-        self._current(message.generation)
+        self._require_current(message.generation)
         if message.rank != client.rank:
             raise UnbrokenError(f"rank {client.rank} cannot speak for rank {message.rank}")
 
-    def _current(self, generation: int) -> None:
+    def _require_current(self, generation: int) -> None:
         if generation != self._registry.generation:
             raise Fenced(
                 f"generation {generation} is not the current one ({self._registry.generation}): "
@@ -517,10 +490,15 @@ class Coordinator(NodeAgent):
             )
 
 
-def only_rank_0(client: Client) -> None:
-    """Raise UnbrokenError unless the client is rank 0."""
-    if client.rank != 0:
-        raise UnbrokenError("only rank 0 may ask this")
+def _only_rank_0(answer: Answer) -> Answer:
+    """Wrap a handler, so that it raises UnbrokenError unless the client is rank 0."""
+
+    def checked(client: Client, message: Any) -> None:
+        if client.rank != 0:
+            raise UnbrokenError("only rank 0 may ask this")
+        answer(client, message)
+
+    return checked
 
 
 def _event(note: m.Note, step: int) -> EventRecord:

@@ -25,6 +25,7 @@ Three different things are *taken over*:
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import threading
@@ -50,7 +51,6 @@ from unbroken.core.journal.records import (
     CommitEntry,
     EventRecord,
     Generation,
-    JournalLine,
     Keep,
     LogState,
     Loss,
@@ -73,13 +73,13 @@ from unbroken.store.copies.ownership import (
     complete_takeover,
     read_pending_takeover,
 )
+from unbroken.store.logs.journal import read_ends
 from unbroken.store.logs.lease import BucketLease, LeaseRecord, WriterLease, own_writer, read_lease
-from unbroken.store.logs.log import is_exact, key_of, visible
+from unbroken.store.logs.log import is_exact, key_of, newest_generation, visible
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import is_object, tier_at
 from unbroken.store.tiers.probe import settled
 
-TAIL_BYTES = 1 << 20
 MAX_NOTES = 16
 MAX_NOTE_CHARS = 1000
 
@@ -808,25 +808,14 @@ class RunFolder:
     def _last_step_on_disk(self) -> int:
         """Return the last step of the newest generation, from the tail of its journal."""
         state = self._log_state()
-        newest = (
-            max(state.generations, key=lambda g: g.number, default=None)
-            if state is not None
-            else None
-        )
+        newest = None if state is None else newest_generation(state)
         if newest is None:
             return 0
-        path = paths.journal(self.repository.lineage, newest.number)
-        try:
-            lines = self._tier.read(path, max(0, self._tier.size(path) - TAIL_BYTES)).split(b"\n")
-        except (FileNotFoundError, StoreError):
-            return newest.base_step
-        for line in reversed(lines[:-1]):
-            try:
-                record = msgspec.json.decode(line, type=JournalLine).record
-            except (msgspec.MsgspecError, ValueError, RecursionError):
-                continue
-            if isinstance(record, StepRecord):
-                return record.step
+        with contextlib.suppress(StoreError):
+            _, tail = read_ends(self._tier, self.repository.lineage, newest.number)
+            for record in reversed(tail):
+                if isinstance(record, StepRecord):
+                    return record.step
         return newest.base_step
 
     def _damage(self) -> tuple[str, ...]:

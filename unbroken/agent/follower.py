@@ -8,7 +8,6 @@ also the coordinator's heartbeat.
 
 from __future__ import annotations
 
-import os
 import socket
 from collections import deque
 from collections.abc import Iterable
@@ -363,10 +362,10 @@ class Follower(NodeAgent):
             if self._directive.facts.get("generation") == self.generation
             else {}
         )
-        own = {"pid": os.getpid(), "members": self._server.ranks, "hang": self._watchdog.facts}
-        own["slots_bytes"] = self._table.total_bytes + self._memory.copy_bytes
-        own["is_busy"] = bool(self._tasks)
-        own["rank_times"] = self._watchdog.rank_times()
-        own["between_steps"] = self._watchdog.between_steps()
-        own["copies_from"] = self._memory.copies_from
+        own = {
+            **self._status_facts(),
+            "members": self._server.ranks,
+            "slots_bytes": self._table.total_bytes + self._memory.copy_bytes,
+            "is_busy": bool(self._tasks),
+        }
         client.send(m.StatusReply(phase=self._directive.phase, facts=shared | own))

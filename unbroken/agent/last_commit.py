@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.network import FollowerSocket, ListeningSocket
 from unbroken.agent.node_memory import NodeMemory
+from unbroken.agent.reconnection import PendingConnection
 from unbroken.agent.service import say
 from unbroken.agent.stand_in import GATHER_S, StandIn, unstored
 from unbroken.core.errors import UnbrokenError, describe
@@ -36,8 +37,8 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 
 
-class LastCommit:
-    """Carries out those three stages for one follower, in a thread.
+class LastCommit(PendingConnection):
+    """Watches the lease and connects one follower to the stand-in, in a thread.
 
     The follower creates it when the coordinator falls silent. It calls `request` when it is about
     to exit, or `cancel` if a coordinator answers again.
@@ -58,42 +59,30 @@ class LastCommit:
         interval_s: float,
         wake: Callable[[], None],
     ) -> None:
-        self._is_over = False
+        super().__init__(wake)
         self._folder = folder
         self._silent = silent
         self._memory = memory
         self._interval_s = interval_s
-        self._wake = wake
         self._now = folder.clock.monotonic
         self._snapshots: Sequence[SnapshotId] = ()
-        self._connection: FollowerSocket | None = None
-        self._lock = threading.Lock()
         self._is_decided = threading.Event()
-        self._is_cancelled = threading.Event()
         threading.Thread(target=self._run, name="last-commit", daemon=True).start()
 
     @property
     def is_pending(self) -> bool:
         """True until the thread has ended, and its connection has been taken."""
-        return not self._is_over or self._connection is not None
+        return not self.is_over or self._connection is not None
 
     def request(self, snapshots: Sequence[SnapshotId]) -> None:
         """Say that the agent is about to exit with these snapshots."""
         self._snapshots = snapshots
         self._is_decided.set()
 
-    def take(self) -> FollowerSocket | None:
-        """Return the connection to the stand-in, once."""
-        with self._lock:
-            connection, self._connection = self._connection, None
-        return connection
-
     def cancel(self) -> None:
         """Say that the follower has a coordinator again."""
-        self._is_cancelled.set()
+        super().cancel()
         self._is_decided.set()
-        if (connection := self.take()) is not None:
-            connection.close()
 
     def _run(self) -> None:
         try:
@@ -102,9 +91,8 @@ class LastCommit:
         except (OSError, UnbrokenError) as error:
             say(f"cannot commit without the coordinator: {describe(error)}")
         finally:
-            self._is_over = True
-            if not self._is_cancelled.is_set():
-                self._wake()
+            self.is_over = True
+            self._announce()
 
     def _watch_lease(self) -> LeaseRecord | None:
         """Return the expired lease, or None if there is a writer, or nothing to commit."""
@@ -164,10 +152,7 @@ class LastCommit:
             return False
         with self._lock:
             self._connection = connection
-        if self._is_cancelled.is_set():
-            self.cancel()
-        else:
-            self._wake()
+        self._announce()
         return True
 
     def _stand_in(self, register: TierRegister, version: int, expired: LeaseRecord) -> bool:

@@ -129,10 +129,7 @@ class Copier:
 
     def take_events(self) -> list[EventRecord]:
         """Return and clear the events to journal."""
-        found = []
-        while self._events:
-            found.append(self._events.popleft())
-        return found
+        return [self._events.popleft() for _ in range(len(self._events))]
 
     def facts(self) -> dict[str, Any]:
         """Return the fields of a status reply."""

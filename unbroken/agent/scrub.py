@@ -96,10 +96,7 @@ class Scrub:
 
     def take(self) -> list[Finding]:
         """Return the findings since the last call."""
-        found = []
-        while self._found:
-            found.append(self._found.popleft())
-        return found
+        return [self._found.popleft() for _ in range(len(self._found))]
 
     def stop(self) -> None:
         """Stop scrubbing. The thread is not joined, because it writes nothing."""

@@ -57,6 +57,9 @@ _UNUSABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOSYS, errno.EOPNOTS
 TICK_S = 1.0
 SHORT_TICK_S = 0.05
 
+Answer = Callable[[Client, Any], None]
+"""The handler of one type of message."""
+
 
 class NodeAgent(ABC):
     """The base class of `Coordinator` and `Follower`, with the event loop that both run.
@@ -93,12 +96,11 @@ class NodeAgent(ABC):
         self._board = m.Posted(time_s=0.0, waiting=None)
         self._diagnosis = OptionalPart("hang detection", on_off=self._warn)
         self.fetches = FetchService(self._server, self._clock, say)
-        self._answers: dict[type[Struct], Callable[[Client, Any], None]] = {
+        self._answers: dict[type[Struct], Answer] = {
             m.NeedSlots: self._need_slots,
             m.OldSlots: self._old_slots,
             m.FindSlots: self._find_slots,
             m.Fetch: self._fetch,
-            m.Watch: self._watch,
             m.Leaving: self._leaving,
             m.Dismiss: self._dismiss,
             m.Retrying: self._retrying,
@@ -123,7 +125,7 @@ class NodeAgent(ABC):
             self._clock,
             slots_changed=self._slots_changed,
         )
-        self._answers |= self._rescue.answers
+        self._answers |= {m.Watch: self._watchdog.answer, **self._rescue.answers}
         self._watchdog.rescue = self._rescue.wait
 
     @abstractmethod
@@ -419,9 +421,6 @@ class NodeAgent(ABC):
         _, secret = self._memory.peer_access or ("", b"")
         self.fetches.start(client, message, secret)
 
-    def _watch(self, client: Client, message: m.Watch) -> None:
-        self._watchdog.answer(client, message)
-
     def _leaving(self, client: Client, message: m.Leaving) -> None:
         if client.rank >= 0:
             self._worker_left(client.rank, message.text)
@@ -460,6 +459,16 @@ class NodeAgent(ABC):
 
     def _posted(self, client: Client, message: m.Posted) -> None:
         self._board = message
+
+    def _status_facts(self) -> dict[str, Any]:
+        """Return the fields of a status reply that each node knows for itself."""
+        return {
+            "pid": os.getpid(),
+            "hang": self._watchdog.facts,
+            "rank_times": self._watchdog.rank_times(),
+            "between_steps": self._watchdog.between_steps(),
+            "copies_from": self._memory.copies_from,
+        }
 
     def _retire(self) -> None:
         """Make way for the agent that serves this node under its new ranks."""

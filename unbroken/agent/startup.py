@@ -111,7 +111,7 @@ class StartHandler:
         """
         self._tasks.ask(client, message, self._inherit, self._inherited)
 
-    def bad(self, client: Client, message: Bad) -> None:
+    def replan_after_failed_restore(self, client: Client, message: Bad) -> None:
         """Plan again after a failed restore.
 
         Try to repair a disk checkpoint from `copy_to` before abandoning it.

@@ -181,7 +181,8 @@ class CheckpointWriter:
                 lease.release()
             raise
         saving = cls(repository, lease, writer, keep or Keep(), clock=clock, nonces=nonces)
-        saving.notes += [f"{name_of(tier)}: {note}"] * bool(note)
+        if note:
+            saving.notes.append(f"{name_of(tier)}: {note}")
         return saving
 
     @property

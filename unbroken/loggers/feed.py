@@ -115,7 +115,7 @@ def complete(target: Target, directory: str, lineage: str = MAIN_LINEAGE) -> tup
 class Feed:
     """Feeds one sink in a background thread.
 
-    `training/session/reporter.py` has one for each sink. Call all methods from the training
+    `training/session/metrics.py` has one for each sink. Call all methods from the training
     thread; only `join` blocks.
 
     `start` is the run and the step that it resumes from. `failure` explains why the sink lags, and

@@ -33,6 +33,7 @@ from unbroken.core.journal.records import Piece, SlotIndex
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import MAX_JSON_BYTES, MAX_PIECES
 from unbroken.core.ports import Buffer
+from unbroken.core.protocol.messages import Slots
 from unbroken.core.tensors.alignment import ALIGN_BYTES
 
 State = Literal["free", "writing", "ready", "draining"]
@@ -502,6 +503,11 @@ class Slot:
         length of the data, and digest of the index.
         """
         return _FACTS.unpack_from(self._view, _FACTS_OFFSET)
+
+
+def map_slots(reply: Slots, fds: Sequence[int]) -> list[Slot]:
+    """Map the slots that an agent has sent as `reply`, with one descriptor each."""
+    return [Slot(fd, size) for fd, size in zip(fds, reply.sizes, strict=True)]
 
 
 def pick(

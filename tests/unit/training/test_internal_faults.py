@@ -37,7 +37,7 @@ UNPROTECTING = [
     "unbroken.agent.heartbeat:Heartbeat.done",
 ]
 HARMLESS = [
-    "unbroken.training.session.reporter:Reporter.committed",
+    "unbroken.training.session.metrics:MetricSinks.committed",
     "unbroken.agent.watchdog:Watchdog.look",
 ]
 

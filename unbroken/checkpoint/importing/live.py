@@ -338,12 +338,13 @@ def _schedulers(training_state: TrainingState, parts: Parts, spec: StartFrom, pl
         of_other_kind = [
             name for name in sorted(set(saved) & set(now)) if not _same_kind(now[name], saved[name])
         ]
-        if only_saved or only_live or of_other_kind:
-            why = [f"has {only_saved}, which the live one lacks"] * bool(only_saved) + [
-                f"lacks {only_live}"
-            ] * bool(only_live)
-            why += [f"has values of another kind for {of_other_kind}"] * bool(of_other_kind)
-            plan.wrong.append(f"{label}: another class or version: the source {'; '.join(why)}")
+        differences = {
+            "has {}, which the live one lacks": only_saved,
+            "lacks {}": only_live,
+            "has values of another kind for {}": of_other_kind,
+        }
+        if why := "; ".join(text.format(names) for text, names in differences.items() if names):
+            plan.wrong.append(f"{label}: another class or version: the source {why}")
             continue
         plan.report["taken"].append(label)
         state = now | {name: value for name, value in saved.items() if name in now}

@@ -224,7 +224,7 @@ class LoopRun(Adapter):
         state = self._variables.state(self._live_names, levels, step, is_finished=self.is_finished)
         if unsaved := self._variables.newly_unsaved:
             facts: Reason = {"reason": abbreviate(unsaved, MAX_NAMED)}
-            self.own_loop.session.journal.note(UNSAVED.record(step, facts))
+            self.own_loop.session.journal.add_event(UNSAVED.record(step, facts))
         if self.is_finished and (ending := self._ending.state()):
             state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
         optimizers = self._trained.optimizers.values()

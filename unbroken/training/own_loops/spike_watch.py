@@ -241,7 +241,7 @@ class SpikeWatch:
         stored.spikes = [*(one for one in stored.spikes if one.step != spike.step), spike][
             -MAX_RECENT:
         ]
-        self._session.journal.record(spike.event())
+        self._session.journal.add_event(spike.event(), with_step=True)
         if self._context.exchange.rank != 0:
             return
         self._store()

@@ -9,9 +9,9 @@ from __future__ import annotations
 import mmap
 import os
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
-import msgspec
-
+from unbroken.agent.channel import in_packets
 from unbroken.agent.client import AGENT_ERRORS, AgentClient
 from unbroken.core.limits import MAX_MESSAGE_BYTES
 from unbroken.core.protocol.messages import Fetch, Fetched, SnapshotPart, Wait
@@ -33,8 +33,9 @@ def read_through_agent(
     holders: Sequence[SnapshotPart],
 ) -> Iterator[_Arrived]:
     """Yield each piece that arrives and verifies (I3), with its data and the kind of its source."""
-    for packet in _packets(entries):
-        pieces = tuple(entry.to_fetch() for entry in packet)
+    remaining = iter(entries)
+    for pieces in in_packets((entry.to_fetch() for entry in entries), PACKET_BYTES):
+        packet = list(islice(remaining, len(pieces)))
         try:
             reply, fds = _ask(link, Fetch(snapshot=snapshot, holders=tuple(holders), pieces=pieces))
             if not fds:
@@ -75,17 +76,3 @@ def _mapped(entries: Sequence[Entry], reply: Fetched, fd: int) -> list[_Arrived]
 def _if_intact(arrived: _Arrived) -> _Arrived | None:
     entry, data, _ = arrived
     return arrived if checksum(data) == entry.checksum else None
-
-
-def _packets(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
-    packet: list[Entry] = []
-    room_bytes = PACKET_BYTES
-    for entry in entries:
-        size_bytes = len(msgspec.json.encode(entry.to_fetch())) + 1
-        if packet and size_bytes > room_bytes:
-            yield packet
-            packet, room_bytes = [], PACKET_BYTES
-        packet.append(entry)
-        room_bytes -= size_bytes
-    if packet:
-        yield packet

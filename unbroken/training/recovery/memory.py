@@ -20,7 +20,7 @@ from unbroken.core.protocol.messages import OldSlots, Plan, Slots
 from unbroken.core.tensors.ownership import whole_piece
 from unbroken.snapshot.capture.copying import checksums, fingerprints
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
-from unbroken.snapshot.slots import LARGE_BYTES, Hashes, Slot
+from unbroken.snapshot.slots import LARGE_BYTES, Hashes, map_slots
 from unbroken.state.flatten import Item
 from unbroken.store.packs.shards import box_of
 from unbroken.store.pipeline import on_own_cores
@@ -31,8 +31,7 @@ COPIED_FIRST = ("parameter", "frozen", "optimizer_state")
 
 def open_snapshot(link: AgentClient, plan: Plan) -> NodeSnapshot:
     """Map the plan's slots. Raises Damaged if they hold another step or their replicas differ."""
-    answer, fds = link.ask(OldSlots(slots=plan.slots), Slots)
-    slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
+    slots = map_slots(*link.ask(OldSlots(slots=plan.slots), Slots))
     try:
         snapshot = NodeSnapshot(slots)
         if (snapshot.step, snapshot.generation) != (plan.step, plan.stored_generation):

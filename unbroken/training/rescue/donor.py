@@ -28,7 +28,7 @@ from unbroken.snapshot.capture.copying import (
 )
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.slot_writer import SlotWriter
-from unbroken.snapshot.slots import Hashes, Slot, slot_bytes
+from unbroken.snapshot.slots import Hashes, Slot, map_slots, slot_bytes
 from unbroken.state.flatten import Item
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.differences.comparison import Differences
@@ -118,10 +118,8 @@ class Donor:
                 )
 
     def _borrow(self, rank: int, size_bytes: int, num: int, *, frozen: bool = False) -> list[Slot]:
-        answer, fds = self.link.ask(
-            Borrow(rank=rank, size_bytes=size_bytes, num=num, frozen=frozen), Slots
-        )
-        slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
+        request = Borrow(rank=rank, size_bytes=size_bytes, num=num, frozen=frozen)
+        slots = map_slots(*self.link.ask(request, Slots))
         for slot in slots:
             slot.allocate()
         return slots

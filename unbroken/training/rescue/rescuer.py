@@ -36,7 +36,7 @@ from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import CATCH_UP_S, FORWARD_WAIT_S, RESCUE_S
 from unbroken.core.log import logger
 from unbroken.core.ports import COST_CLOCK, failpoint
-from unbroken.core.protocol.messages import Hello, Plan
+from unbroken.core.protocol.messages import Plan
 from unbroken.core.protocol.rescue_messages import (
     Enlist,
     Give,
@@ -272,13 +272,11 @@ class _RescueClient:
             link.ask(Rescue(), Rescue, RESCUE_S + 1)
 
     def _connect(self) -> AgentClient:
-        return AgentClient.open(
+        return AgentClient.observe(
             self._settings.directory,
-            Hello(role="observer", pid=os.getpid()),
+            self._settings.config.lineage,
+            self._connections.nodes.first_rank,
             self._settings.clock,
-            start=False,
-            lineage=self._settings.config.lineage,
-            first_rank=self._connections.nodes.first_rank,
         )
 
     # The training thread

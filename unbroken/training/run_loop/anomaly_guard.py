@@ -176,7 +176,7 @@ class AnomalyGuard:
             window = window_of(step, rule, watch.windows, f"step {step}: {reason}")
             self._plan_back(_Pending(step, window.first - 1, window.reason, window))
         elif action == "warn":
-            self._checkpointer.journal.note(SPIKE.record(step, {"reason": reason}))
+            self._checkpointer.journal.add_event(SPIKE.record(step, {"reason": reason}))
             self._say(f"step {step}: {reason}; it is applied", "spike")
         return action, reason
 

@@ -113,14 +113,14 @@ class Checkpointer:
             connections, counters, self.snapshots, self.journal, self.protection, reattach=reattach
         )
         self.integrity = IntegrityMonitor(
-            settings, connections, context.live, plan, counters, journal=self.journal.write
+            settings, connections, context.live, plan, counters, journal=self.journal.add_event
         )
         self.tuner = IntervalTuner(
             settings,
             connections,
             plan,
             counters,
-            journal=self.journal.write,
+            journal=self.journal.add_event,
             began_s=context.moments["process"],
         )
         self._schedule = self.tuner.schedule
@@ -578,7 +578,7 @@ class Checkpointer:
     def _reject(self, reason: str, remedy: str) -> None:
         """Journal a failed save, and report that the run is not protected (I21)."""
         step = self._counters.step
-        self.journal.note(SAVE_FAILED.record(step, {"reason": reason}))
+        self.journal.add_event(SAVE_FAILED.record(step, {"reason": reason}))
         self.protection.reject(step, reason, remedy)
 
         # A new agent does not have the earlier snapshot, so the end of the run must not wait for
@@ -588,7 +588,7 @@ class Checkpointer:
 
     def _report_skipped(self) -> None:
         step = self._counters.step
-        self.journal.note(SNAPSHOT_SKIPPED.record(step, {}))
+        self.journal.add_event(SNAPSHOT_SKIPPED.record(step, {}))
 
         # Without an agent, neither memory nor storage is to blame. Either report may be the send
         # that finds it lost.
@@ -600,7 +600,7 @@ class Checkpointer:
     def _account(self, taken: Taken, began_s: float) -> None:
         """Journal a snapshot, and charge its stall, which includes the walk over the state."""
         stall_s = COST_CLOCK.monotonic() - began_s
-        self.journal.captured(replace(taken, stall_s=stall_s))
+        self.journal.add_event(replace(taken, stall_s=stall_s).event())
         if taken.size_bytes:  # else a memory snapshot of this step was promoted, at no cost
             self._memory.schedule.took(taken.step, stall_s - taken.setup_s)
         self.tuner.saved(stall_s, self.generation)
@@ -651,7 +651,7 @@ class Checkpointer:
     def _collect_trailed(self) -> None:
         trailing = self.snapshots.take_trailed()
         if trailing is not None and (taken := self._memory.trailed(trailing)):
-            self.journal.captured(taken)
+            self.journal.add_event(taken.event())
 
     def _copy_now(self, point: StepPoint, began_s: float) -> None:
         try:
@@ -673,7 +673,7 @@ class Checkpointer:
             self._memory.missed(self.snapshots.error)
             return
         stall_s = COST_CLOCK.monotonic() - began_s
-        self.journal.captured(replace(taken, stall_s=stall_s))
+        self.journal.add_event(replace(taken, stall_s=stall_s).event())
         self._memory.took(stall_s - taken.setup_s)
 
     def _outlined_pieces(self) -> list[Item]:
@@ -705,11 +705,11 @@ class Checkpointer:
 
     def stopped(self, event: EventRecord) -> None:
         """Journal a stop, and wait until the snapshot of its boundary is durable."""
-        self.journal.note(event)
+        self.journal.add_event(event)
         self.persistence.drops_incomplete_snapshot()
         self.persistence.await_outcome(PERSIST_TIMEOUT_S)
         if self._saves_with_new_agent():
-            self.journal.note(event)
+            self.journal.add_event(event)
 
     def _saves_with_new_agent(self) -> bool:
         """Save this step again and return True, if any rank's agent has died."""
@@ -801,7 +801,7 @@ class Checkpointer:
         """Release this generation's slots, steering and metric sinks."""
         self.tuner.close()
         self.snapshots.close()
-        self.journal.close_sinks(complete=is_end)
+        self.journal.sinks.end(complete=is_end)
 
 
 def _snapshotter_for(context: RunContext, plan: Plan) -> Snapshotter:

@@ -10,16 +10,14 @@ checkpoint does not have the problem, the job restarts from there instead (`olde
 
 from __future__ import annotations
 
-import contextlib
 from typing import NoReturn
 
-from unbroken.agent.client import AgentLost
 from unbroken.core.errors import Refused, StepLost
 from unbroken.core.journal.events import HALTED
 from unbroken.core.journal.inexact import INEXACT_RESUME, Finding, Halt
 from unbroken.core.log import logger
 from unbroken.core.options.permissions import allowing
-from unbroken.core.protocol.messages import Note, Plan
+from unbroken.core.protocol.messages import Plan
 from unbroken.training.config import RunConfig
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.journal_client import MAX_FACT_CHARS
@@ -106,8 +104,7 @@ def end_start(halt: Halt, error: Exception, context: RunContext) -> NoReturn:
 def send_event(context: RunContext, name: str, facts: dict[str, str]) -> None:
     """Journal an event from any rank, through its node's agent."""
     cut = {key: text[:MAX_FACT_CHARS] for key, text in facts.items()}
-    with contextlib.suppress(AgentLost):  # the log has it
-        context.connections.link.send(Note(name=name, at={}, facts=cut))
+    context.connections.link.send_note(name, cut)
 
 
 def warn_of(finding: Finding, lead: str = "") -> None:

@@ -8,21 +8,19 @@ from __future__ import annotations
 import contextlib
 import warnings
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from unbroken.agent.channel import in_packets
 from unbroken.agent.client import AgentClient, AgentLost
-from unbroken.core.codec import metrics
-from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import SaveWarning, StepLost
-from unbroken.core.journal.events import CAPTURED, CAUGHT_UP, CONTINUED, METRICS, START, Captured
+from unbroken.core.journal.events import CAUGHT_UP, CONTINUED, START
 from unbroken.core.journal.records import EventRecord, Record, StepRecord
 from unbroken.core.limits import MAX_MESSAGE_BYTES, MAX_REASON_CHARS
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.protocol.messages import Journal, Plan
 from unbroken.training.progress import Applied
-from unbroken.training.snapshots.snapshotter import Taken
 
 RECORDS_BYTES = MAX_MESSAGE_BYTES - 1024
 """Limit on the records in one message. A step takes about 150 bytes, plus 35 per listed unit."""
@@ -62,17 +60,17 @@ class JournalClient:
         """When the last step that the failed generation had journalled was finished again."""
         self._unsent: list[Record] | None = None
         self._uncovered: deque[StepRecord] = deque(maxlen=MAX_UNCOVERED)
-        self._uncovered_metrics: deque[EventRecord] = deque(maxlen=MAX_UNCOVERED)
+        self._uncovered_events: deque[EventRecord] = deque(maxlen=MAX_UNCOVERED)
 
     @property
     def backlog(self) -> list[StepRecord | EventRecord]:
         """The records that no checkpoint is known to cover."""
-        return [*self._uncovered, *self._uncovered_metrics]
+        return [*self._uncovered, *self._uncovered_events]
 
     def inherit(self, backlog: Sequence[StepRecord | EventRecord]) -> None:
         """Take over the `backlog` of another client."""
         self._uncovered.extend(record for record in backlog if isinstance(record, StepRecord))
-        self._uncovered_metrics.extend(
+        self._uncovered_events.extend(
             record for record in backlog if isinstance(record, EventRecord)
         )
 
@@ -98,14 +96,14 @@ class JournalClient:
             for r in kept
         ]
         journal._uncovered.extend(steps)
-        metrics = [
-            event for event in self._uncovered_metrics if event.step > plan.point.last_boundary
+        events = [
+            event for event in self._uncovered_events if event.step > plan.point.last_boundary
         ]
-        journal._uncovered_metrics.extend(metrics)
-        records: list[StepRecord | EventRecord] = [*steps, *metrics]
-        # A step stays before its metrics.
+        journal._uncovered_events.extend(events)
+        records: list[StepRecord | EventRecord] = [*steps, *events]
+        # A step stays before its events.
         in_order = sorted(records, key=lambda record: record.step)
-        journal.write(CONTINUED.record(plan.step, {"steps": len(kept)}), *in_order)
+        journal._write(CONTINUED.record(plan.step, {"steps": len(kept)}), *in_order)
         return journal
 
     def start(self, moments: dict[str, float], **facts: float | str | None) -> None:
@@ -114,7 +112,7 @@ class JournalClient:
         `moments` has the monotonic time at which each ended on the slowest rank.
         """
         self._aligned_s = self._compensated_s = moments["align"]
-        self.write(
+        self._write(
             START.record(self._plan.step, {"source": self._plan.source, **facts}, at=moments)
         )
 
@@ -151,38 +149,29 @@ class JournalClient:
             for step, (applied, end_s) in enumerate(zip(steps, ends_s, strict=True), first)
         ]
         covered = self._link.committed.step if self._link.committed is not None else -1
-        for kept in (self._uncovered, self._uncovered_metrics):
+        for kept in (self._uncovered, self._uncovered_events):
             while kept and kept[0].step <= covered:
                 kept.popleft()
         if self.keeps_backlog:
             self._uncovered.extend(records)
         return records
 
-    def metrics(self, step: int, values: Mapping[str, Value]) -> None:
-        """Record the loop's metrics for a step. Call before that step's snapshot."""
-        self.record(METRICS.record(step, metrics.encode(values)))
+    def add_event(self, event: EventRecord, *, with_step: bool = False) -> None:
+        """Journal an event, and cut its facts if they are long texts.
 
-    def record(self, event: EventRecord) -> None:
-        """Journal an event that belongs to its step, and is repeated with it in a `continued`
-        journal.
+        With `with_step`, the event belongs to its step, as metrics do. It is then kept whole, also
+        while this client is muted, and is repeated with the step in a `continued` journal.
         """
-        if self.keeps_backlog:
-            self._uncovered_metrics.append(event)
-        self._write_soon(event)
-
-    def captured(self, taken: Taken) -> None:
-        """Record a snapshot's copy time and the time that training stalled."""
-        numbers: Captured = {
-            "capture_s": taken.capture_s,
-            "stall_s": taken.stall_s,
-            "size_bytes": taken.size_bytes,
+        if with_step:
+            if self.keeps_backlog:
+                self._uncovered_events.append(event)
+            self._write_soon(event)
+            return
+        facts = {
+            key: fact[:MAX_FACT_CHARS] if isinstance(fact, str) else fact
+            for key, fact in event.facts.items()
         }
-        self.write(CAPTURED.record(taken.step, numbers))
-
-    def event(self, event: EventRecord) -> None:
-        """Journal an event whose facts are texts. Long ones are cut."""
-        texts = {key: text[:MAX_FACT_CHARS] for key, text in event.facts.items()}
-        self.write(msgspec.structs.replace(event, facts=texts))
+        self._write(msgspec.structs.replace(event, facts=facts))
 
     @contextlib.contextmanager
     def in_one_message(self) -> Iterator[None]:
@@ -191,16 +180,16 @@ class JournalClient:
         try:
             yield
         finally:
-            self.write()
+            self._write()
             self._unsent = None
 
     def _write_soon(self, *records: Record) -> None:
         if self._unsent is None:
-            self.write(*records)
+            self._write(*records)
         else:
             self._unsent += records
 
-    def write(self, *records: Record) -> None:
+    def _write(self, *records: Record) -> None:
         """Send records to the agent. Warn once if it turns out to be lost."""
         if self._unsent:
             records = (*self._unsent, *records)
@@ -232,19 +221,8 @@ class JournalClient:
         return [CAUGHT_UP.record(step, {"lost_step": lost}, at=at)]
 
 
-def _parts(records: tuple[Record, ...]) -> Iterator[tuple[Record, ...]]:
+def _parts(records: tuple[Record, ...]) -> Iterable[tuple[Record, ...]]:
     """Split records into batches that fit in one message."""
     if len(records) == 1 or len(msgspec.json.encode(records)) <= RECORDS_BYTES:
-        yield from [records] if records else []
-        return
-    part: list[Record] = []
-    size_bytes = 0
-    for record in records:
-        record_bytes = len(msgspec.json.encode(record)) + 1
-        if part and size_bytes + record_bytes > RECORDS_BYTES:
-            yield tuple(part)
-            part, size_bytes = [], 0
-        part.append(record)
-        size_bytes += record_bytes
-    if part:
-        yield tuple(part)
+        return [records] if records else []
+    return in_packets(records, RECORDS_BYTES)

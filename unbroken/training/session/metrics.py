@@ -1,4 +1,7 @@
-"""Buffer the values of `run.log` until they are journalled, without synchronizing the device.
+"""Carry the values of `run.log` to the journal, and from there to the targets of `log_to`.
+
+`Metrics` buffers the values until `StepJournal` journals them, without synchronizing the device.
+`MetricSinks` wakes the targets when a checkpoint has made the steps durable.
 
 A value costs a microsecond, plus a small asynchronous copy if it is on an accelerator. It is read
 once it has arrived, and at the latest at the next boundary, when the following step has
@@ -7,12 +10,20 @@ synchronized anyway to read its losses.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
 import torch
 
 from unbroken.core.codec.metrics import MetricFilter, Value, as_value, check_value
+from unbroken.core.errors import SaveWarning
+from unbroken.core.limits import LOG_CLOSE_S
+from unbroken.core.log import logger
+from unbroken.core.protocol.messages import Committed, Plan
+from unbroken.loggers.feed import Feed
+from unbroken.loggers.sink import RunInfo
+from unbroken.training.settings import RunSettings
 
 
 class Later(Protocol):
@@ -78,6 +89,63 @@ class Metrics:
             if wait or known < step or all(_is_here(value) for value in values.values()):
                 del self._by_step[known]
                 yield known, {name: _read(name, value) for name, value in values.items()}
+
+
+class MetricSinks:
+    """The targets of the option `log_to`, such as TensorBoard. Only rank 0 has any.
+
+    Each runs in a background thread, and reads the metrics of committed steps from the journal.
+    """
+
+    def __init__(self, settings: RunSettings, plan: Plan, rank: int) -> None:
+        self._clock = settings.clock
+        wanted = settings.config.log_to if rank == 0 else ()
+        self._feeds = [
+            Feed(
+                target, RunInfo(plan.run_id, settings.directory, plan.step, settings.config.lineage)
+            )
+            for target in wanted
+        ]
+        self._told: set[str] = set()
+        # After a restart the sinks may lack what was committed before.
+        self._newest = -1 if plan.source != "fresh" else 0
+        self._has_ended = False
+
+    def committed(self, news: Committed | None) -> None:
+        """Wake the sinks after a commit, and warn once about each sink that lags."""
+        step = news.step if news is not None else 0
+        if step > self._newest:
+            self._newest = step
+            for feed in self._feeds:
+                feed.wake()
+        for feed in self._feeds:
+            if feed.failure and feed.name not in self._told:
+                self._told.add(feed.name)
+                text = (
+                    f"metrics do not reach {feed.name}; training continues, and each commit tries "
+                    f"again: {feed.failure}"
+                )
+                warnings.warn(text, SaveWarning, stacklevel=5)
+
+    def end(self, *, complete: bool = True) -> None:
+        """Flush and close all sinks within LOG_CLOSE_S, and warn about incomplete ones. Idempotent.
+
+        `complete` also starts sinks that were never woken, because an earlier process may have been
+        killed before updating them.
+        """
+        if self._has_ended:
+            return
+        self._has_ended = True
+        feeds = [feed for feed in self._feeds if complete or feed.is_awake]
+        for feed in feeds:
+            feed.finish()
+        end_s = self._clock.monotonic() + LOG_CLOSE_S
+        for feed in feeds:
+            lacks = feed.join(max(0.0, end_s - self._clock.monotonic()))
+            if lacks:
+                logger.warning(
+                    f"metrics: {lacks}; the next start completes it, and so does `unbroken logs`"
+                )
 
 
 def _taken(name: str, value: Any) -> Value | Later:

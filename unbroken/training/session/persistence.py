@@ -64,7 +64,7 @@ class Persistence:
         """Collect the outcome of a background copy, and journal it as skipped if it has failed."""
         step = self._snapshots.saved_step
         if not self._snapshots.settle(wait=wait):
-            self._journal.note(SNAPSHOT_SKIPPED.record(step, {}))
+            self._journal.add_event(SNAPSHOT_SKIPPED.record(step, {}))
 
     def is_durable(self, wait_s: float = 0.0) -> bool:
         """Return True if the current step is on disk, waiting up to `wait_s`."""

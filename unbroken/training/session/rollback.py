@@ -55,7 +55,7 @@ def roll_back(
         facts["discards"] = "true"
     if discards or at_most < seen - 1:  # otherwise only the last step may change
         note_rollback(session.generation.plan.generation, session.exchange.rank)
-    session.journal.note(events.ROLLBACK.record(seen, facts))
+    session.journal.add_event(events.ROLLBACK.record(seen, facts))
     plan = session.recover(Rollback(max(at_most, session.generation.plan.first_step))).plan
     while scans and plan.is_trained and find_poison(session):
         plan = session.recover(Rollback(plan.step - 1)).plan

@@ -226,23 +226,17 @@ class Session:
                 self.context.relaunch.takes_over = True
             if join is None:
                 self.recover(Start())
-                recorded_launch.run_opened(
-                    self.context.settings.directory,
-                    self.generation.plan,
-                    self.exchange.rank,
-                    is_own_loop=self.context.settings.is_followed,
-                )
-                self.stop.install()
-                self.enter()
             else:
                 join()
-                recorded_launch.run_opened(
-                    self.context.settings.directory,
-                    self.generation.plan,
-                    self.exchange.rank,
-                    is_own_loop=False,
-                )
-                self.stop.install()
+            recorded_launch.run_opened(
+                self.context.settings.directory,
+                self.generation.plan,
+                self.exchange.rank,
+                is_own_loop=self.context.settings.is_followed,
+            )
+            self.stop.install()
+            if join is None:
+                self.enter()
         except UnbrokenError as error:
             self._release()
             if isinstance(error, LayoutMismatch):
@@ -493,7 +487,7 @@ class Session:
             self._release()
 
     def _journal_pause(self) -> None:
-        self.checkpointer.journal.note(
+        self.checkpointer.journal.add_event(
             STOPPED.record(self.counters.step, {"paused_by": self.paused_by})
         )
         if self.exchange.rank == 0:

@@ -9,7 +9,6 @@ rank's slots, and touches the host memory that it will fill.
 from __future__ import annotations
 
 import contextlib
-import os
 
 import torch
 
@@ -17,8 +16,8 @@ from unbroken.agent.client import AGENT_ERRORS, STATUS_TIMEOUT_S, AgentClient
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.records import CommitEntry
 from unbroken.core.ports import Clock, Tier, environment
-from unbroken.core.protocol.messages import Hello, OldSlots, Slots
-from unbroken.snapshot.slots import Slot
+from unbroken.core.protocol.messages import OldSlots, Slots
+from unbroken.snapshot.slots import Slot, map_slots
 from unbroken.state.training_state import TrainingState
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
@@ -114,18 +113,10 @@ def _own_slots(directory: str, lineage: str, clock: Clock) -> list[Slot]:
     """Return the slots that this node's agent holds for this rank. A spare node has none."""
     rank = int(environment("RANK", "0"))
     with contextlib.suppress(*AGENT_ERRORS):
-        link = AgentClient.open(
-            directory,
-            Hello(role="observer", pid=os.getpid()),
-            clock,
-            start=False,
-            lineage=lineage,
-            first_rank=rank - int(environment("LOCAL_RANK", "0")),
-            timeout_s=STATUS_TIMEOUT_S,
-        )
+        first_rank = rank - int(environment("LOCAL_RANK", "0"))
+        link = AgentClient.observe(directory, lineage, first_rank, clock, STATUS_TIMEOUT_S)
         with contextlib.closing(link):
-            answer, fds = link.ask(OldSlots(slots=(), of_rank=rank), Slots, STATUS_TIMEOUT_S)
-        return [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
+            return map_slots(*link.ask(OldSlots(slots=(), of_rank=rank), Slots, STATUS_TIMEOUT_S))
     return []
 
 

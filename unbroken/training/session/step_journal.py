@@ -15,12 +15,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from unbroken.core.codec.metrics import encode
 from unbroken.core.errors import SaveWarning
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.journal.events import (
     CLOSED,
     COMPARED,
     EVALUATION,
+    METRICS,
     NOISY,
     OVERHEAD,
     ROUNDED,
@@ -43,8 +45,7 @@ from unbroken.training.session.decision import is_allowed, log_finding, require_
 from unbroken.training.session.differing_step import NOISE_ADVICE, finding_of, start_again
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.journal_client import JournalClient
-from unbroken.training.session.reporter import Reporter
-from unbroken.training.snapshots.snapshotter import Taken
+from unbroken.training.session.metrics import Metrics, MetricSinks
 from unbroken.training.timing import EvaluationTimer, latest_moments, start_facts
 
 OVERHEAD_INTERVAL_S = 60.0
@@ -67,6 +68,7 @@ class StepJournal:
     Attributes:
         plan: The restore plan of the generation in progress. `continue_in` replaces it.
         may_round: The kernels may be nondeterministic.
+        sinks: The targets of `log_to`. The checkpointer closes them.
     """
 
     def __init__(self, context: RunContext, generation: Generation) -> None:
@@ -80,7 +82,8 @@ class StepJournal:
         )
         # Any rank may become rank 0.
         self._client.keeps_backlog |= context.settings.policy.continues
-        self._reporter = Reporter(context.settings, self.plan, exchange.rank)
+        self._metrics = Metrics(warns=exchange.rank == 0)
+        self.sinks = MetricSinks(context.settings, self.plan, exchange.rank)
         self._timer = EvaluationTimer(
             context.connections.watchdog.heartbeat, context.settings.clock.monotonic()
         )
@@ -126,7 +129,7 @@ class StepJournal:
                 "source_step": str(origin["step"]),
                 "root": origin["root"],
             }
-            self.note(STARTED_FROM.record(plan.step, facts))
+            self.add_event(STARTED_FROM.record(plan.step, facts))
         for finding in filter(None, (plan.lost, self._upgrade)):
             require_allowed(finding, context, plan)
             self.found(finding)
@@ -138,7 +141,7 @@ class StepJournal:
         self._is_inexact |= finding.is_inexact
         if not finding.is_inexact:
             self._suspicions.append(finding)
-        self.note(finding.record(self._counters.step))
+        self.add_event(finding.record(self._counters.step))
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
         """Journal a step that all ranks applied."""
@@ -173,45 +176,33 @@ class StepJournal:
         facts: Closed = {"evaluation_s": self._timer.lap(now_s)}
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", SaveWarning)  # the loss of the agent no longer matters
-            self.write(CLOSED.record(self._counters.step, facts, at={"end": now_s}))
+            self.add_event(CLOSED.record(self._counters.step, facts, at={"end": now_s}))
 
     # Events
 
-    def write(self, event: EventRecord) -> None:
-        """Journal an event as it is."""
-        self._client.write(event)
-
-    def note(self, event: EventRecord) -> None:
-        """Journal an event whose facts are texts. Long ones are cut."""
-        self._client.event(event)
-
-    def record(self, event: EventRecord) -> None:
-        """Journal an event with its step, even while detached."""
-        self._client.record(event)
-
-    def captured(self, taken: Taken) -> None:
-        """Journal a snapshot."""
-        self._client.captured(taken)
+    def add_event(self, event: EventRecord, *, with_step: bool = False) -> None:
+        """Journal an event. With `with_step`, it is kept with its step even while detached."""
+        self._client.add_event(event, with_step=with_step)
 
     # Metrics
 
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Add metrics for the step just completed."""
-        self._context.recording.call(lambda: self._reporter.add(self._counters.step, metrics))
+        self._context.recording.call(lambda: self._metrics.add(self._counters.step, metrics))
 
     def flush_metrics(self) -> None:
         """Journal the metrics of the step just completed, even if that must wait for the device."""
-        step = self._counters.step
-        self._context.recording.call(lambda: self._reporter.send(self._client, step, wait=True))
+        self._context.recording.call(partial(self._send_metrics, wait=True))
 
     def report(self) -> None:
         """Journal the metrics that have arrived, and pass the committed ones to the sinks."""
-        self._reporter.send(self._client, self._counters.step, wait=False)
-        self._reporter.committed(self._context.connections.link.committed)
+        self._send_metrics(wait=False)
+        self.sinks.committed(self._context.connections.link.committed)
 
-    def close_sinks(self, *, complete: bool = True) -> None:
-        """Flush and close the metric sinks. `complete` includes those that were never woken."""
-        self._reporter.end(complete=complete)
+    def _send_metrics(self, *, wait: bool) -> None:
+        for step, values in self._metrics.take(self._counters.step, wait=wait):
+            if self._client.keeps_backlog:  # this rank is rank 0, or may become it
+                self.add_event(METRICS.record(step, encode(values)), with_step=True)
 
     # From one generation to the next
 
@@ -237,11 +228,11 @@ class StepJournal:
     def _time_step(self, now_s: float) -> None:
         seconds = self._timer.lap(now_s)
         if seconds:
-            self.write(EVALUATION.record(self._counters.step, {"seconds": seconds}))
+            self.add_event(EVALUATION.record(self._counters.step, {"seconds": seconds}))
 
     def _time_quiet_steps(self, first: int, ends_s: Sequence[float]) -> None:
         for number, seconds in self._timer.laps(ends_s):
-            self.write(EVALUATION.record(first + number, {"seconds": seconds}))
+            self.add_event(EVALUATION.record(first + number, {"seconds": seconds}))
 
     def _review_step(self, applied: Applied, now_s: float) -> None:
         if self._recomputed is not None or self._counters.step == self.plan.step + 1:
@@ -269,7 +260,7 @@ class StepJournal:
             "early_seconds": early_seconds,
             "early_of_s": early_of_s,
         }
-        self.write(OVERHEAD.record(self._counters.step, facts))
+        self.add_event(OVERHEAD.record(self._counters.step, facts))
 
     def _compare_recomputed(self, applied: Applied) -> None:
         step, recomputed = self._counters.step, self._recomputed
@@ -277,7 +268,7 @@ class StepJournal:
         if recomputed is not None:
             comparison = recomputed.compare(step, applied, self._digest_parts)
             if recomputed.rounded_step == step:
-                self.note(ROUNDED.record(step, {}))
+                self.add_event(ROUNDED.record(step, {}))
             self._journal_comparison(comparison, recomputed.generation)
         is_unchecked = comparison == Comparison() and not self.plan.interrupted
         is_first_step = self.plan.is_trained and step == self.plan.step + 1
@@ -300,7 +291,7 @@ class StepJournal:
             comparison = replace(one, differing=one.differing + where)
             break
         if comparison.close:
-            self.note(ROUNDED.record(self._counters.step, {}))
+            self.add_event(ROUNDED.record(self._counters.step, {}))
         self._journal_comparison(comparison, self.plan.stored_generation)
 
     def _journal_comparison(self, comparison: Comparison, generation: int) -> None:
@@ -315,7 +306,7 @@ class StepJournal:
                 "equal": list(comparison.equal),
                 "close": list(comparison.close),
             }
-            self.write(COMPARED.record(step, facts))
+            self.add_event(COMPARED.record(step, facts))
 
     def _judge_difference(self, comparison: Comparison) -> None:
         """A repeated step differs: go on as inexact, or end this start (`differing_step.py`)."""
@@ -326,7 +317,7 @@ class StepJournal:
             if not self._is_noise(comparison):
                 is_repeated = self._recomputed is not None and bool(self._recomputed.tried)
                 start_again(finding, context, plan, is_repeated=is_repeated)
-            self.note(NOISY.record(step, {}))
+            self.add_event(NOISY.record(step, {}))
             finding = replace(finding, advice=NOISE_ADVICE)
         self.found(finding)
         log_finding(finding)

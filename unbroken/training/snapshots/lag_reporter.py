@@ -7,16 +7,12 @@ than usual. The log and `unbroken status` then name the cause.
 
 from __future__ import annotations
 
-import contextlib
-
 from msgspec.structs import asdict
 
-from unbroken.agent.client import AgentLost
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.log import logger
 from unbroken.core.ports import COST_CLOCK
 from unbroken.core.protocol.lag import LAG, Lag, LagCause
-from unbroken.core.protocol.messages import Note
 from unbroken.training.connections import Connections
 
 LAG_S = 30.0
@@ -101,9 +97,6 @@ class LagReporter:
         if state == self._sent or self._connections.link.lost is not None:
             return
         facts = {"rank": self._connections.exchange.rank} if lag is None else asdict(lag)
-        # The next agent has another generation, and is told then.
-        with contextlib.suppress(AgentLost):
-            self._connections.link.send(
-                Note(name=LAG, at={}, facts={"generation": generation, **facts})
-            )
-            self._sent = state
+        # If the agent is gone, the next one has another generation, and is told then.
+        self._connections.link.send_note(LAG, {"generation": generation, **facts})
+        self._sent = state

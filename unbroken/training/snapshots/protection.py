@@ -9,16 +9,13 @@ is committed.
 
 from __future__ import annotations
 
-import contextlib
-
 from msgspec.structs import asdict
 
-from unbroken.agent.client import AgentLost
 from unbroken.core.errors import GaveUp
 from unbroken.core.interpreter.optional_part import REPORT
 from unbroken.core.journal.events import UNPROTECTED
 from unbroken.core.log import logger
-from unbroken.core.protocol.messages import Failed, Note
+from unbroken.core.protocol.messages import Failed
 from unbroken.core.protocol.unprotected import STORAGE, Unprotected
 from unbroken.training.connections import Connections
 from unbroken.training.settings import RunSettings
@@ -60,9 +57,8 @@ class Protection:
         if is_new or self._connections.exchange.rank == 0:
             logger.warning(self.problem)
         if link.lost is None:
-            # The log has it, and the next snapshot tries a new agent.
-            with contextlib.suppress(AgentLost):
-                link.send(Note(name=UNPROTECTED.name, at={}, facts=asdict(self.problem)))
+            # If the agent is gone, the log still has it, and the next snapshot tries a new agent.
+            link.send_note(UNPROTECTED.name, asdict(self.problem))
 
     def review(self, step: int, *, last: bool) -> None:
         """Take in the agent's news at the boundary of `step`."""

@@ -18,7 +18,7 @@ from unbroken.core.ports import Clock
 from unbroken.core.protocol.messages import NeedSlots, Ready, Slots
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pages import SlotPages
-from unbroken.snapshot.slots import Slot, pick, writable
+from unbroken.snapshot.slots import Slot, map_slots, pick, writable
 from unbroken.state.tree import Item
 from unbroken.training.snapshots.memory_plan import MemoryPlan, must_give_back, spare_bytes
 from unbroken.training.snapshots.memory_plan import on_disk as plan_on_disk
@@ -271,13 +271,10 @@ class SlotPool:
         )
 
     def _request(self, request: NeedSlots, *, wait: bool = True) -> list[Slot]:
-        answer, fds = self.link.ask(
-            structs.replace(
-                request, directory=self._directory, keeps_copies=self.memory.keeps_copies
-            ),
-            Slots,
+        request = structs.replace(
+            request, directory=self._directory, keeps_copies=self.memory.keeps_copies
         )
-        slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
+        slots = map_slots(*self.link.ask(request, Slots))
         if sum(slot.is_on_disk for slot in slots) > request.on_disk:
             logger.warning(
                 f"rank {self.rank}: host memory is short, so snapshots are staged on disk, which "

@@ -24,7 +24,8 @@ from unbroken.agent.client import AgentClient
 from unbroken.compat.python import finished
 from unbroken.core.errors import SaveWarning, UnbrokenError
 from unbroken.core.interpreter.meter import METER
-from unbroken.core.journal.records import Piece
+from unbroken.core.journal.events import CAPTURED, Captured
+from unbroken.core.journal.records import EventRecord, Piece
 from unbroken.core.limits import PERSIST_TIMEOUT_S, TRAILING_WAIT_S
 from unbroken.core.ports import Clock, failpoint
 from unbroken.snapshot.capture.copying import Replicas, SlotLayout, fingerprints
@@ -51,6 +52,15 @@ class Taken:
     stall_s: float
     size_bytes: int
     setup_s: float = 0.0
+
+    def event(self) -> EventRecord:
+        """Return the journal event of this snapshot."""
+        facts: Captured = {
+            "capture_s": self.capture_s,
+            "stall_s": self.stall_s,
+            "size_bytes": self.size_bytes,
+        }
+        return CAPTURED.record(self.step, facts)
 
 
 class HiddenCost(NamedTuple):

@@ -635,7 +635,7 @@ def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(
     slot_bytes = one.checkpointer.reserve(0).snapshot_bytes // 2
     one.checkpointer.journal.start()
     assert slot_bytes == one.agent.table.need(0, 4096, 2)[0].size_bytes
-    one.checkpointer.journal.note(STOPPED.record(0, {"signal": "SIGTERM"}))
+    one.checkpointer.journal.add_event(STOPPED.record(0, {"signal": "SIGTERM"}))
     one.agent.link.send(Status())
     one.agent.wait_for(Status)
     one.agent.wait_for(Status, 2)

@@ -113,16 +113,16 @@ def test_only_rank_0_writes(ends: Ends) -> None:
     journal = JournalClient(ends[0], plan(), 1, 3)
     journal.start({"align": 1.0})
     journal.step(1, 0, applied(1), 2.0)
-    journal.captured(Taken(1, 0.1, 0.2, 3))
-    journal.event(STOPPED.record(1, {"signal": "SIGTERM"}))
+    journal.add_event(Taken(1, 0.1, 0.2, 3).event())
+    journal.add_event(STOPPED.record(1, {"signal": "SIGTERM"}))
     assert heard_on(ends[1]) == []
 
 
 def test_what_else_happened_is_told_as_events(ends: Ends) -> None:
     journal = JournalClient(ends[0], plan(), 0, 1)
     journal.start({"process": 0.5, "align": 1.0})
-    journal.captured(Taken(3, 0.1, 0.2, 300))
-    journal.event(STOPPED.record(4, {"signal": "SIGTERM"}))
+    journal.add_event(Taken(3, 0.1, 0.2, 300).event())
+    journal.add_event(STOPPED.record(4, {"signal": "SIGTERM"}))
     assert told(ends[1]) == [
         EventRecord(
             name="start", step=0, at={"process": 0.5, "align": 1.0}, facts={"source": "fresh"}
@@ -255,6 +255,6 @@ def test_I9_however_many_units_a_step_has_the_messages_stay_small_enough(
 
 def test_a_users_text_of_any_length_fits_into_a_message(ends: Ends) -> None:
     link, peer = ends
-    JournalClient(link, plan(), 0, 1).event(SAVE_FAILED.record(1, {"reason": "\0" * 1_000_000}))
+    JournalClient(link, plan(), 0, 1).add_event(SAVE_FAILED.record(1, {"reason": "\0" * 1_000_000}))
     (event,) = told(peer)
     assert isinstance(event, EventRecord) and event.facts["reason"].startswith("\0\0")

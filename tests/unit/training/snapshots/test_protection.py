@@ -14,7 +14,9 @@ from unbroken.training.snapshots.protection import Protection
 def watch():
     notes = []
     link = AgentClient(SimpleNamespace(send=lambda note, _: notes.append(note.facts)), None)
-    link._note(Committed(step=10, generation=0, milestone=False, state_root="", seconds=0.0))
+    link._on_notification(
+        Committed(step=10, generation=0, milestone=False, state_root="", seconds=0.0)
+    )
     settings = SimpleNamespace(config=configure("1s", "auto", {"if_unprotected": "stop"}))
     connections = SimpleNamespace(link=link, exchange=SimpleNamespace(rank=0))
     return Protection(settings, connections, 0), link, notes
@@ -33,7 +35,9 @@ def test_I21_a_failed_save_counts_once_training_has_gone_on(cause, remedy):
     assert [(note["since"], note["step"]) for note in notes] == [(10, 20)]
     with pytest.raises(GaveUp, match=f"not protected since step 10: /model/weight.*{remedy}"):
         protection.stop_if_asked()
-    link._note(Committed(step=30, generation=0, milestone=False, state_root="", seconds=0.0))
+    link._on_notification(
+        Committed(step=30, generation=0, milestone=False, state_root="", seconds=0.0)
+    )
     protection.review(31, last=False)
     protection.stop_if_asked()
 

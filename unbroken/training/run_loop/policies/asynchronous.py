@@ -75,7 +75,7 @@ class Async(Policy):
                 "compensation": self.options.compensate,
                 "units": list(deal.dropped),
             }
-            self._session.journal.record(APPROXIMATED.record(step, facts))
+            self._session.journal.add_event(APPROXIMATED.record(step, facts), with_step=True)
 
     def _regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
         """Form a new group, and start over whenever another rank is lost meanwhile."""
@@ -128,7 +128,7 @@ class Async(Policy):
         absent = sorted(set(range(world_size)) - set(ranks))
         at = {"begin": began_s, "end": self._context.settings.clock.monotonic()}
         facts: Regrouped = {"absent": absent, "joined": joined, "kept_units": num_kept}
-        self._session.journal.record(REGROUPED.record(step, facts, at=at))
+        self._session.journal.add_event(REGROUPED.record(step, facts, at=at), with_step=True)
         if self._context.exchange.rank == 0 and (absent or joined):
             which = (
                 f"rank{'s' * (len(joined or absent) > 1)} {', '.join(map(str, joined or absent))}"
