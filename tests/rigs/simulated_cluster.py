@@ -10,7 +10,7 @@ from unittest import mock
 
 from tests.rigs.simulated_job import Node, SimulatedJob
 from unbroken.agent.follower import MISSED_HEARTBEATS
-from unbroken.agent.stand_in import GATHER_S
+from unbroken.agent.last_commit import GATHER_S
 from unbroken.cluster.launcher import spare
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor

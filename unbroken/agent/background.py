@@ -1,5 +1,8 @@
-"""Run slow startup work, such as downloading a checkpoint, in a thread while the agent keeps
-serving clients.
+"""Run the slow work of a start in a thread, while the agent's event loop keeps serving its clients.
+
+For example, rank 0 asks which step to load, and the newest checkpoint must first be downloaded from
+`copy_to`. Until the answer is ready, rank 0 gets `Wait` messages with the progress, so that its
+request does not time out.
 """
 
 from __future__ import annotations

@@ -76,7 +76,7 @@ from unbroken.store.copies.ownership import (
 from unbroken.store.logs.journal import read_ends
 from unbroken.store.logs.lease import BucketLease, LeaseRecord, WriterLease, own_writer, read_lease
 from unbroken.store.logs.log import is_exact, key_of, newest_generation, visible
-from unbroken.store.repository import Repository, naming
+from unbroken.store.repository import Repository, first_unused_generation, naming
 from unbroken.store.tiers.choose import is_object, tier_at
 from unbroken.store.tiers.probe import settled
 
@@ -341,7 +341,7 @@ class RunFolder:
         return start.plan
 
     def take_over(self, expired: LeaseRecord) -> None:
-        """Open the run for a follower that commits in a lost coordinator's place (`stand_in.py`).
+        """Open the run for a follower that commits in a lost coordinator's place (`StandIn`).
         Raises Fenced unless the run's lease is still the `expired` one.
 
         Nothing is withdrawn afterwards, because the job's retention rules are not known here.
@@ -778,17 +778,11 @@ class RunFolder:
         )
 
     def _next_generation(self, known: Iterable[int]) -> int:
-        """Return the number that the store will give the next generation.
-
-        It is also above the number of every journal, because a generation's log entry may be lost.
-        """
-        lineage = self._repository.lineage if self._repository is not None else None
-        journals = (
-            [paths.number(path) for path in self._tier.list(paths.journal_folder(lineage))]
-            if lineage is not None
-            else []
-        )
-        return 1 + max([*known, *(number for number in journals if number is not None)], default=-1)
+        """Return the number that the store will give the next generation."""
+        after_log = 1 + max(known, default=-1)
+        if self._repository is None:
+            return after_log
+        return max(after_log, first_unused_generation(self._tier, self._repository.lineage))
 
     def _root(self, choice: Choice) -> str:
         """Return the state root that the log has for the chosen state, or "" if it has none."""

@@ -1,6 +1,8 @@
 """A file lock that allows only one agent per socket path.
 
-The kernel releases it when the process exits.
+If two agents of one run start on a node at the same time, the one that gets the lock listens, and
+the other exits. The kernel releases the lock when its process exits, so a killed agent leaves
+nothing to clean up.
 """
 
 from __future__ import annotations

@@ -106,6 +106,13 @@ class SnapshotRegistry:
 
     The coordinator calls `settle` whenever slots, inventories or workers have changed. `tell`
     broadcasts to all workers. Only the event loop may use this object.
+
+    Attributes:
+        witnessed: This agent has planned the job's first attempt.
+        is_vacating: The next start needs the slots' memory, so their snapshots are dropped once the
+            newest is durable.
+        in_transit: The cut that is held for its peer copies, while newer ones share the last slot.
+        newest_checkpoint_step: The newest step that the workers have asked to store.
     """
 
     def __init__(
@@ -118,31 +125,34 @@ class SnapshotRegistry:
         self.table = ClusterTable(NodeMemory(folder.clock, wake))
         self.receipts = ReceiptBox(wake)
         self.local = LocalRounds(self.table.inventories, folder.clock)
-        # True if this agent has planned the job's first attempt.
+        self.persister = Persister(folder, drained)
+        self.lags = LagTable()
         self.witnessed = False
         self.is_vacating = False
-        """The next start needs the slots' memory, so their snapshots are dropped once the newest is
-        durable.
-        """
         self.in_transit: MemoryCut | None = None
-        """The cut that is held for its peer copies, while newer ones share the last slot."""
         self.newest_checkpoint_step = 0
-        """The newest step that the workers have asked to store."""
         self.has_workers: Callable[[], bool] = bool  # False until the coordinator sets it
         self._broadcast = tell
         self._folder = folder
-        self.persister = Persister(folder, drained)
+
+        # The journals of the current generation, and of older ones that still have held cuts.
         self._journals: dict[int, LiveJournal] = {}
         self._current: LiveJournal | None = None
         self._prompt_sync = PromptSync()
-        self._inherited_after = -1
+        self._unsynced = 0  # the current journal's lines that may not be on disk
+        self._sync_due_s = math.inf
+
+        # The cuts in memory.
         self._held: dict[Stamp, MemoryCut] = {}
         self._only_for_disks: MemoryCut | None = None  # held, but never for the run folder
         self._newest: MemoryCut | None = None  # the newest usable cut, which may not be held
-        self._bases: set[tuple[int, int | None]] = set()
-        self._stored_early: set[tuple[int, int]] = set()  # by step and generation, like `_bases`
+        self._bases: set[tuple[int, int | None]] = set()  # by step and generation
+        self._stored_early: set[tuple[int, int]] = set()  # likewise
+        self._inherited_after = -1  # a lost coordinator has dealt with its cuts up to this step
         self._announced: set[Stamp] = set()
         self._fates: dict[Stamp, str] = {}
+
+        # The write in progress, and the results of earlier ones.
         self._draining: MemoryCut | None = None
         self._submitted_in = -1  # the generation in which `_draining` was submitted
         self._forgotten: MemoryCut | None = None  # still being written, although its run is gone
@@ -150,14 +160,13 @@ class SnapshotRegistry:
         self._final: Stamp | None = None  # the run's last checkpoint, after `write_final_again`
         self._last_committed: int | None = None
         self._last_milestone: int | None = None
-        self._unprotected: Unprotected | None = None
-        self.lags = LagTable()
+        self._unprotected: Unprotected | None = None  # a worker's report of a step it cannot save
         self._unprotected_in = -1  # the generation that reported it
+
+        # How the current generation has ended, if it has.
         self._has_lost_rank = False
         self._has_closed = False
         self._restart_ends_s: float | None = None  # until then, a restart postpones writes
-        self._unsynced = 0
-        self._sync_due_s = math.inf
 
     @property
     def generation(self) -> int:
@@ -525,14 +534,13 @@ class SnapshotRegistry:
             self._last_committed = max(step, self._last_committed or 0)
             self._review_unprotected(step, generation)
             self._last_milestone = step if milestone else self._last_milestone
-            root, seconds = outcome.state_root, outcome.seconds
             self._tell(
                 Committed(
                     step=step,
                     generation=generation,
                     milestone=milestone,
-                    state_root=root,
-                    seconds=seconds,
+                    state_root=outcome.state_root,
+                    seconds=outcome.seconds,
                     cpu_s=outcome.cpu_s,
                 )
             )
@@ -542,19 +550,16 @@ class SnapshotRegistry:
             self._set_fate(_stamp(outcome.cut), "failed")
             if outcome.is_poisoned:
                 self.table.drop(outcome.cut)
-            causes = {
-                "poisoned": outcome.is_poisoned,
-                "fenced": outcome.is_fenced,
-                "diverged": outcome.is_diverged,
-                "is_outage": outcome.is_outage,
-            }
             self._tell(
                 Failed(
                     step=step,
                     generation=generation,
                     milestone=milestone,
                     text=outcome.error,
-                    **causes,
+                    poisoned=outcome.is_poisoned,
+                    fenced=outcome.is_fenced,
+                    diverged=outcome.is_diverged,
+                    is_outage=outcome.is_outage,
                 )
             )
         self.settle()

@@ -1,5 +1,7 @@
-"""The agent's non-blocking socket server: tracks connections and client processes, and dispatches
-messages.
+"""The agent's side of its Unix socket: it accepts the node's workers and launcher, passes their
+messages to the agent, and notices when one is gone. `client.py` is the other side.
+
+Nothing here blocks, so a worker that is stopped or does not read cannot stall the others.
 """
 
 from __future__ import annotations

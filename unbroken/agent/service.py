@@ -125,7 +125,8 @@ class NodeAgent(ABC):
             self._clock,
             slots_changed=self._slots_changed,
         )
-        self._answers |= {m.Watch: self._watchdog.answer, **self._rescue.answers}
+        self._answers |= self._rescue.answers
+        self._answers[m.Watch] = self._watchdog.answer
         self._watchdog.rescue = self._rescue.wait
 
     @abstractmethod

@@ -457,7 +457,7 @@ class Repository:
         Transient if the base is no longer usable; read `visible` and choose again.
         """
         with self._lock:
-            lowest = _first_unused_generation(self.tier, self.lineage)
+            lowest = first_unused_generation(self.tier, self.lineage)
             base, seen = Base(source, base_step, base_root), self.visible()
 
             def make(state: LogState) -> GenerationEntry:
@@ -664,10 +664,8 @@ class Repository:
         )
 
 
-def _first_unused_generation(tier: Tier, lineage: str) -> int:
-    """Return a number above all logged generations and all journals, because the newest
-    generation's entry may have been lost.
-    """
+def first_unused_generation(tier: Tier, lineage: str) -> int:
+    """Return a number above all journals, because a generation's log entry may have been lost."""
     numbers = [paths.number(path) for path in tier.list(paths.journal_folder(lineage))]
     return 1 + max((n for n in numbers if n is not None), default=-1)
 

@@ -6,7 +6,10 @@ rollback has discarded.
 
 from __future__ import annotations
 
+import heapq
+import itertools
 from collections.abc import Iterator
+from operator import attrgetter
 
 from msgspec import Struct
 
@@ -43,67 +46,43 @@ def part_ways(a: Repository, b: Repository, until: tuple[int, int]) -> Parting:
 
     Reads both journals once, and keeps one root per snapshot in memory.
     """
-    ours, theirs = _Told(a, until[0]), _Told(b, until[1])
-    steps = 0
-    samples = None
-    losses = None
-    mine, other = next(ours, None), next(theirs, None)
-    while mine is not None and other is not None:
-        if mine.step != other.step:
-            if mine.step < other.step:
-                mine = next(ours, None)
-            else:
-                other = next(theirs, None)
-            continue
-        steps += 1
-        samples = (
-            mine.step if samples is None and units_differ(mine.units, other.units) else samples
-        )
-        losses = mine.step if losses is None and mine.loss != other.loss else losses
-        mine, other = next(ours, None), next(theirs, None)
-    # Read the rest of the longer history, to complete its `roots` and `num_steps`.
-    for told in (ours, theirs):
-        for _ in told:
-            pass
-    differing = [
-        step
-        for step in ours.roots.keys() & theirs.roots.keys()
-        if ours.roots[step] != theirs.roots[step]
-    ]
-    num_steps = [ours.num_steps, theirs.num_steps]
+    ours, theirs = _History(), _History()
+    step_of = attrgetter("step")
+    merged = heapq.merge(ours.read(a, until[0]), theirs.read(b, until[1]), key=step_of)
+    steps, samples, losses = 0, None, None
+    for step, records in itertools.groupby(merged, step_of):
+        for mine, other in itertools.pairwise(records):  # none, unless both histories have the step
+            steps += 1
+            if samples is None and units_differ(mine.units, other.units):
+                samples = step
+            if losses is None and mine.loss != other.loss:
+                losses = step
+    differing = (step for step, root in ours.roots.items() if theirs.roots.get(step, root) != root)
     return Parting(
         steps=steps,
-        num_steps=num_steps,
+        num_steps=[ours.num_steps, theirs.num_steps],
         samples=samples,
         losses=losses,
         roots=min(differing, default=None),
     )
 
 
-class _Told:
-    """The surviving steps of a history in order; `roots` fills while they are read."""
+class _History:
+    """Reads the surviving steps of a run in order, and meanwhile fills `roots` and `num_steps`."""
 
-    def __init__(self, repository: Repository, until: int) -> None:
+    def __init__(self) -> None:
         self.roots: dict[int, bytes] = {}
         self.num_steps = 0
-        self._steps = self._read(repository, until)
 
-    def __iter__(self) -> Iterator[StepRecord]:
-        return self
-
-    def __next__(self) -> StepRecord:
-        step = next(self._steps)
-        self.num_steps += 1
-        return step
-
-    def _read(
+    def read(
         self, repository: Repository, until: int, at: tuple[int, int] | None = None
     ) -> Iterator[StepRecord]:
+        """Yield the steps up to `until`. `at` is the (generation, step) where a branch left."""
         state = repository.log.state
         branch = branch_of(state)
         if branch is not None:
             parent = Repository.open(repository.tier, branch.parent)
-            yield from self._read(parent, min(until, branch.step), (branch.generation, branch.step))
+            yield from self.read(parent, min(until, branch.step), (branch.generation, branch.step))
         reached = reach(state) if at is None else reach(state, *at)
         for generation in state.generations:
             end = min(reached.get(generation.number, -1), until)
@@ -114,6 +93,7 @@ class _Told:
             ):
                 record = line.record
                 if isinstance(record, StepRecord) and generation.base_step < record.step <= end:
+                    self.num_steps += 1
                     yield record
                 elif (
                     isinstance(record, RootRecord)

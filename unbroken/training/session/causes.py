@@ -1,4 +1,9 @@
-"""The causes of a recovery. `Session.recover` takes one, and its stages branch on the type."""
+"""The reasons for which the ranks of a job recover.
+
+All of them take the same path, `Session.recover`, whose stages branch on the cause's type. A job
+that was killed and restarted recovers with `Start`. After a NaN at step 50, the same processes
+recover with `Rollback(at_most=49)`.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +74,7 @@ class Met(NamedTuple):
 class Regroup(Cause, ABC):
     """Ranks have left or are joining, and the survivors train on (`--policy async` or `shadow`).
 
-    `MembersChange` in `run_loop/policies/regrouping.py` implements it.
+    `MembersChange` in `run_loop/policies/asynchronous.py` implements it.
     """
 
     keeps_state = True

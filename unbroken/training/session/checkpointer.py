@@ -333,7 +333,7 @@ class Checkpointer:
             self._context.exchange.abandon()  # the next step fails, and the survivors regroup
             if last or action.stops or action.request.wait:
                 raise StepLost(f"step {step} could not be saved: {error}") from error
-            self._schedule.set_due(True)
+            self._schedule.due = True
             return False
         self.protection.review(step, last=last)
         self.protection.stop_if_asked()
@@ -356,7 +356,7 @@ class Checkpointer:
             self.snapshots.slots.mark_incomplete(self._memory.point.step)
         self._memory.reached_boundary(self._counters.step, record, is_short=flags.steps_short)
         if self.integrity.take_snapshot_request():
-            self._schedule.set_due(True)
+            self._schedule.due = True
 
     def _act(self, action: Action, record: BoundaryRecord) -> None:
         step = self._counters.step
@@ -389,7 +389,7 @@ class Checkpointer:
             self._saves_with_new_agent()
         elif self._context.config.is_milestone(step) and not action.replaces_agent:
             self._saves_with_new_agent()  # the next flags would report a dead agent too late
-        self._schedule.set_due(action.is_next_due)
+        self._schedule.due = action.is_next_due
         self.is_stopping = action.stops
 
     def pass_over(self, flags: Flags) -> None:
@@ -397,7 +397,7 @@ class Checkpointer:
 
         A snapshot that was due is taken at the next one.
         """
-        self._schedule.set_due(self._schedule.due or flags.snapshot_next)
+        self._schedule.due = self._schedule.due or flags.snapshot_next
 
     def _take_in(self, flags: Flags, record: BoundaryRecord) -> None:
         """Adopt a step record's outline, which lists the state's pieces, and charge its cost."""

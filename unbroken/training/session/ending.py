@@ -1,7 +1,8 @@
 """End a run: save its last step, and wait until that is durable.
 
 On slow storage or in an outage, the wait is put off until the process exits or opens the run again.
-The script's code after the training, such as its own save, then need not wait.
+The script's code after the training, such as its own save, then need not wait. Rank 0 also waits
+briefly for the agent's upkeep: deleting old files, and the copy to `copy_to`.
 
 A last checkpoint that cannot be stored is usually only a warning, because an attached job saves its
 own result. In these cases, the job waits as in any outage, and then exits with 5:
@@ -20,26 +21,33 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from unbroken.agent.client import AgentClient
-from unbroken.core.errors import GaveUp, SaveFailed
+from unbroken.core.errors import GaveUp, SaveFailed, UnbrokenError
 from unbroken.core.last_writes import leave_write, take_write_back
 from unbroken.core.limits import COPY_WAIT_S, PERSIST_TIMEOUT_S, REMOVAL_WAIT_S
 from unbroken.core.log import logger, print_refusal
 from unbroken.core.options.intervals import to_seconds_or_number
 from unbroken.core.options.settings import early_option
+from unbroken.core.ports import Clock
+from unbroken.core.protocol.messages import Status, StatusReply
 from unbroken.core.restarts.restart_policy import OUTAGE_S
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.turned_off import has_turned_off
 from unbroken.training.connections import Connections
 from unbroken.training.session.checkpointer import Checkpointer
-from unbroken.training.session.replication import wait_for_copy, wait_for_removal
 from unbroken.training.settings import RunSettings
 from unbroken.worker.attach.trainings import may_train_plain
 
 _waits: dict[tuple[int, str], Callable[[bool], None]] = {}
 """The waits that are left to the exit, by process id and run, so that a forked child runs none."""
+
+_LOOK_S = 0.1
+_REMOVAL_LOOK_S = 0.05
+_QUIET_S = 2.0
 
 
 def finish_last_write(run_key: str, *, is_exit: bool = False) -> None:
@@ -238,6 +246,53 @@ class Ending:
         if not self._settings.config.copies_to:
             return ""
         return wait_for_copy(link, clock, min(timeout_s, COPY_WAIT_S))
+
+
+def wait_for_removal(link: AgentClient, clock: Clock, timeout_s: float) -> None:
+    """Wait until the files of expired checkpoints are gone, so that the script can measure, copy or
+    move the folder.
+    """
+    deadline_s = clock.monotonic() + timeout_s
+    with suppress(OSError, UnbrokenError):
+        while link.lost is None and clock.monotonic() < deadline_s:
+            if not link.ask(Status(), StatusReply, timeout_s)[0].facts.get("removing"):
+                return
+            clock.sleep(_REMOVAL_LOOK_S)
+
+
+def wait_for_copy(
+    link: AgentClient, clock: Clock, timeout_s: float, *, through_outage: bool = False
+) -> str:
+    """Wait until the newest checkpoint is copied, or until that has failed.
+
+    Returns why it is not in the copy, or "". A lost agent cannot tell, and gives "" too.
+    """
+    began_s, is_told = clock.monotonic(), False
+    try:
+        while link.lost is None:
+            facts = link.ask(Status(ends=True), StatusReply)[0].facts.get("copy", {})
+            is_retried = through_outage and facts.get("error") and not facts.get("is_refused")
+            waited_s = clock.monotonic() - began_s
+            if not (facts.get("is_wanted") or is_retried) or waited_s >= timeout_s:
+                return _lack(facts)
+            if waited_s >= _QUIET_S and not is_told:
+                is_told = True
+                logger.info(
+                    f"waiting up to {timeout_s:g} s for the last checkpoint to be in {facts['to']}"
+                )
+            clock.sleep(_LOOK_S)
+    except (OSError, UnbrokenError):
+        pass
+    return ""
+
+
+def _lack(facts: dict[str, Any]) -> str:
+    if not (facts.get("is_wanted") or facts.get("error")):
+        return ""
+    step = facts.get("last_step")
+    there = "none is" if step is None else f"the newest there is of step {step}"
+    cause = facts.get("error") or "it is still being copied"
+    return f"the last checkpoint is not in {facts['to']}, {there}: {cause}"
 
 
 def _outage_s() -> float:

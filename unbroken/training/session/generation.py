@@ -1,4 +1,10 @@
-"""`Generation`, the result of a recovery, and what a regrouping carries into the next one."""
+"""What a recovery leaves the training loop to continue from.
+
+A *generation* is the stretch of training from one recovery to the next, and has its own journal. A
+job that fails in step 13 and resumes from step 10 continues in generation 1, whose `plan.step` is
+10. If the ranks regroup and keep their live state instead, a `Handover` carries the old group's
+unsaved work into the new one.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Send rank 0's journal records to the agent: steps, snapshots and recovery timings.
+"""Send rank 0's journal records to the agent, which writes them to the run folder.
 
-A send takes about 30 us and awaits no reply.
+`StepJournal` decides what to journal. This module builds each step's record, and keeps the records
+that a replacement agent would need. A send takes about 30 us and awaits no reply.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class JournalClient:
         records: list[StepRecord | EventRecord] = [*steps, *events]
         # A step stays before its events.
         in_order = sorted(records, key=lambda record: record.step)
-        journal._write(CONTINUED.record(plan.step, {"steps": len(kept)}), *in_order)
+        journal.write(CONTINUED.record(plan.step, {"steps": len(kept)}), *in_order)
         return journal
 
     def start(self, moments: dict[str, float], **facts: float | str | None) -> None:
@@ -112,7 +113,7 @@ class JournalClient:
         `moments` has the monotonic time at which each ended on the slowest rank.
         """
         self._aligned_s = self._compensated_s = moments["align"]
-        self._write(
+        self.write(
             START.record(self._plan.step, {"source": self._plan.source, **facts}, at=moments)
         )
 
@@ -171,7 +172,7 @@ class JournalClient:
             key: fact[:MAX_FACT_CHARS] if isinstance(fact, str) else fact
             for key, fact in event.facts.items()
         }
-        self._write(msgspec.structs.replace(event, facts=facts))
+        self.write(msgspec.structs.replace(event, facts=facts))
 
     @contextlib.contextmanager
     def in_one_message(self) -> Iterator[None]:
@@ -180,16 +181,16 @@ class JournalClient:
         try:
             yield
         finally:
-            self._write()
+            self.write()
             self._unsent = None
 
     def _write_soon(self, *records: Record) -> None:
         if self._unsent is None:
-            self._write(*records)
+            self.write(*records)
         else:
             self._unsent += records
 
-    def _write(self, *records: Record) -> None:
+    def write(self, *records: Record) -> None:
         """Send records to the agent. Warn once if it turns out to be lost."""
         if self._unsent:
             records = (*self._unsent, *records)

@@ -202,7 +202,7 @@ class StepJournal:
     def _send_metrics(self, *, wait: bool) -> None:
         for step, values in self._metrics.take(self._counters.step, wait=wait):
             if self._client.keeps_backlog:  # this rank is rank 0, or may become it
-                self.add_event(METRICS.record(step, encode(values)), with_step=True)
+                self._client.add_event(METRICS.record(step, encode(values)), with_step=True)
 
     # From one generation to the next
 
@@ -228,11 +228,11 @@ class StepJournal:
     def _time_step(self, now_s: float) -> None:
         seconds = self._timer.lap(now_s)
         if seconds:
-            self.add_event(EVALUATION.record(self._counters.step, {"seconds": seconds}))
+            self._client.write(EVALUATION.record(self._counters.step, {"seconds": seconds}))
 
     def _time_quiet_steps(self, first: int, ends_s: Sequence[float]) -> None:
         for number, seconds in self._timer.laps(ends_s):
-            self.add_event(EVALUATION.record(first + number, {"seconds": seconds}))
+            self._client.write(EVALUATION.record(first + number, {"seconds": seconds}))
 
     def _review_step(self, applied: Applied, now_s: float) -> None:
         if self._recomputed is not None or self._counters.step == self.plan.step + 1:

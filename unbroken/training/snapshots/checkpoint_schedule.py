@@ -1,4 +1,9 @@
-"""Decide when a checkpoint is due. `IntervalTuner` asks at each step, and sets the interval."""
+"""Decide when a checkpoint is due, and predict the long evaluations that deserve a snapshot first.
+
+With `lose_at_most="10 min"`, for example, a checkpoint is due at the last boundary before ten
+minutes have passed since the previous one. `IntervalTuner` asks at each step, and sets the
+interval.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ class CheckpointSchedule:
     without waiting, until one is on time again.
 
     Attributes:
-        due: Take a snapshot at the coming boundary.
+        due: Take a snapshot at the coming boundary. All ranks set it to the same value.
         saved_s: When the newest snapshot for storage was taken.
         is_behind: Storage does not keep up.
         is_overdue: A snapshot has been postponed.
@@ -35,10 +40,6 @@ class CheckpointSchedule:
         now = self._clock.monotonic()
         self._step_s = max(now - self._done_s, 0.9 * self._step_s)
         self._done_s = now
-
-    def set_due(self, is_due: bool) -> None:
-        """Say whether the coming boundary takes a checkpoint. All ranks pass the same value."""
-        self.due = is_due
 
     def take_over(self, saved_s: float, *, is_owed: bool) -> None:
         """Continue the schedule of an earlier group of ranks.

@@ -16,7 +16,7 @@ from unbroken.core.order.deal import NO_STATE, Report
 from unbroken.core.protocol.messages import Begin, Hello, Opened
 from unbroken.training.config import configure
 from unbroken.training.live_state import LiveState
-from unbroken.training.run_loop.policies.regrouping import MembersChange
+from unbroken.training.run_loop.policies.asynchronous import MembersChange
 from unbroken.training.session.causes import LostAgent, Rollback
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.stages import Stages

@@ -65,7 +65,7 @@ def test_ranks_with_their_own_clocks_slots_and_agents_choose_alike(dice, world_s
             actions.add(action)
             if action.snapshot in PERSISTED:
                 dice.choice([schedule.saved, schedule.missed])()
-            schedule.set_due(action.is_next_due)
+            schedule.due = action.is_next_due
         assert len(actions) == 1
 
 

@@ -1,9 +1,10 @@
-"""The async policy: survivors finish the failed step and keep training, and replacements join
-between two steps.
+"""The async and shadow policies: survivors finish the failed step and keep training, and
+replacements join between two steps.
 
-Every change of membership is one `Session.regroup`. This module repeats it until it succeeds, and
-then *deals* the next step: it assigns the units to the remaining ranks (`core.order.deal`). Each
-rank's `Report` says which step it has applied, and which units of the next it has finished.
+Every change of membership is one `Session.regroup`. If rank 2 of 4 dies, it runs once for the three
+survivors, and again when the replacement joins. This module repeats it until it succeeds, and then
+*deals* the next step: it assigns the units to the remaining ranks (`core.order.deal`). Each rank's
+`Report` says which step it has applied, and which units of the next it has finished.
 
 Under `--compensate replay`, the survivors compute the lost rank's units too. Otherwise those are
 *dropped*, and the step is journalled as approximated.
@@ -11,21 +12,81 @@ Under `--compensate replay`, the survivors compute the lost rank's units too. Ot
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from msgspec import structs
+
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import StepLost
 from unbroken.core.journal.events import APPROXIMATED, REGROUPED, Approximated, Regrouped
 from unbroken.core.limits import MAX_ATTEMPTS
 from unbroken.core.log import logger
-from unbroken.core.order.deal import NO_STATE, Deal, Report, approximate_deal, recovery_deal
+from unbroken.core.order.deal import (
+    NO_STATE,
+    Deal,
+    Report,
+    approximate_deal,
+    recovery_deal,
+    shadow_deal,
+)
 from unbroken.core.ports import environment
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.run_loop.policies.base import FirstAttempt, Policy
-from unbroken.training.run_loop.policies.membership import Membership
-from unbroken.training.run_loop.policies.regrouping import MembersChange
+from unbroken.training.run_loop.policies.heal import receive_state, send_state
+from unbroken.training.run_loop.policies.membership import Member, Membership
 from unbroken.training.run_loop.step.update import Finished
+from unbroken.training.session.causes import Identity, Met, Regroup
+from unbroken.training.session.context import RunContext
+from unbroken.training.session.generation import Generation, Handover, Owed
 from unbroken.training.session.session import Session
 from unbroken.worker.link import REPLACED_VARIABLE
 from unbroken.worker.replacement_setup import end_setup
+
+
+@dataclass(frozen=True)
+class MembersChange(Regroup):
+    """The cause that `Async` passes to `Session.regroup`. It forms the group and sends the state.
+
+    `report` is what this rank has applied and computed. With `admit`, the replacements join too.
+    """
+
+    membership: Membership
+    report: Report
+    admit: bool = False
+
+    @property
+    def is_replacement(self) -> bool:
+        return self.report.step == NO_STATE
+
+    @property
+    def met(self) -> Met:
+        group = self.membership.group
+        return Met(group.identity, group.owed, has_joiners=bool(group.joined))
+
+    def connect(self) -> None:
+        self.membership.connect(admit=self.admit)
+
+    def meet(self, own: tuple[Owed, Identity] | None) -> None:
+        self.membership.meet(Member(self.report, *(own or ())))
+
+    def level_state(
+        self, context: RunContext, generation: Generation, own: Callable[[], Handover]
+    ) -> Generation:
+        """Bring the ranks that lack the newest state up to date, each from its donor.
+
+        `own` returns what this rank's checkpointer hands over, which travels with the state.
+        """
+        rank, donors = context.exchange.rank, self.membership.group.donors
+        store, timeout_s = self.membership.store, context.collective_timeout_s
+        if rank in donors:
+            counters, handover = receive_state(context.live, store, rank, timeout_s=timeout_s)
+        else:
+            counters, handover = generation.counters, own()
+            if receivers := [receiver for receiver, donor in donors.items() if donor == rank]:
+                send_state(context.live, counters, handover, store, receivers, timeout_s=timeout_s)
+        plan = structs.replace(generation.plan, last_step=0)  # no step is recomputed
+        return replace(generation, plan=plan, counters=counters, handover=handover)
 
 
 class Async(Policy):
@@ -137,3 +198,20 @@ class Async(Policy):
                 f"{which} {'joined' if joined else 'lost'}: step {step} continues on {len(ranks)} "
                 f"of {world_size} ranks"
             )
+
+
+class Shadow(Async):
+    """As `Async`, but the last `shadows` replicas contribute no units, so the loss of that many
+    does not slow training down.
+
+    In each step a shadow *mirrors* another replica: it computes the same units. It also applies
+    every update. If it has mirrored the lost rank in the failed step, its unsharded gradients
+    replace the lost ones.
+    """
+
+    def deal(self, step: int, regular: Deal) -> Deal:
+        replica_size = self._membership.replica_size
+        primaries = self._membership.world_size - self.options.shadows * replica_size
+        return shadow_deal(
+            step, self._context.settings.num_units, len(regular.units), primaries, replica_size
+        )

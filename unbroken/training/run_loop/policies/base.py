@@ -1,4 +1,9 @@
-"""The interface of a recovery policy."""
+"""The interface of a recovery policy, which decides how a `Run` continues after a failed step.
+
+When a step's reduction fails, the `Stepper` calls `step_failed`. The policy either has the same
+ranks try the step again, or answers None, and `Run` then calls `regroup`. A *deal* says which rank
+computes which units (micro-batches) of a step.
+"""
 
 from __future__ import annotations
 

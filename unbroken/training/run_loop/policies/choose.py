@@ -1,4 +1,8 @@
-"""Build the policy that the launcher has asked for, or refuse a run that it cannot serve."""
+"""Build the recovery policy that `--policy` names, or refuse a run that it cannot serve.
+
+Under the async and shadow policies, the survivors compute a lost rank's micro-batches. So a run is
+refused, for example, if only that rank's loader could produce them.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +12,9 @@ from unbroken.state import sharded
 from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
 from unbroken.training.run_loop.data.loader import OrderedSource
-from unbroken.training.run_loop.policies.asynchronous import Async
+from unbroken.training.run_loop.policies.asynchronous import Async, Shadow
 from unbroken.training.run_loop.policies.barrier import Barrier
 from unbroken.training.run_loop.policies.base import Policy
-from unbroken.training.run_loop.policies.shadow import Shadow
 from unbroken.training.run_loop.step.extrapolation import has_momentum
 from unbroken.training.run_loop.step.sharded import max_shards
 from unbroken.training.session.session import Session

@@ -1,4 +1,7 @@
-"""Lay tensors out in one flat vector that can be cut into equal, aligned slices for the ranks."""
+"""Lay tensors out in one flat vector that can be cut into equal, aligned slices for the ranks.
+
+The reduction sends many gradients in one collective this way, and each rank sums one slice.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Initialize lazy modules to the same values on all ranks, whichever unit reaches them first."""
+"""Initialize lazy modules to the same values on all ranks, whichever unit reaches them first.
+
+An `nn.LazyLinear` draws its weights in its first forward pass. Each unit (micro-batch) has its own
+random stream, so each rank would otherwise draw other weights.
+"""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ import pytest
 from tests.rigs.agent_end import AgentEnd
 from unbroken.core.ports import SystemClock
 from unbroken.core.protocol.messages import Status, StatusReply
-from unbroken.training.session.replication import wait_for_copy
+from unbroken.training.session.ending import wait_for_copy
 
 
 @pytest.mark.parametrize(
