@@ -15,10 +15,8 @@ from unbroken.core.options.settings import (
     Setting,
     Table,
     choice,
-    find_file,
-    gather,
+    in_force,
     number,
-    read_file,
     whole,
 )
 from unbroken.core.restarts.restart_policy import OUTAGE_S
@@ -193,7 +191,7 @@ def preload_in_force() -> tuple[str, ...]:
 
     Raises ValueError for a bad setting.
     """
-    return modules(gather(LAUNCH, {}, read_file(find_file()))["preload"].value)
+    return modules(in_force(LAUNCH)["preload"].value)
 
 
 def modules(text: str) -> tuple[str, ...]:

@@ -44,7 +44,7 @@ from unbroken.cli import (
     verify,
 )
 from unbroken.cli.demo import command as demo
-from unbroken.cli.output import fail
+from unbroken.cli.output import fail, with_exit_codes
 from unbroken.cli.selftest import command as selftest
 
 COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
@@ -132,7 +132,9 @@ app = typer.Typer(
 )
 for _heading, _commands in COMMANDS.items():
     for _name, _command in _commands.items():
-        app.command(_name, rich_help_panel=_heading, **_SETTINGS.get(_name, {}))(_command)
+        app.command(_name, rich_help_panel=_heading, **_SETTINGS.get(_name, {}))(
+            with_exit_codes(_command)
+        )
 app.add_typer(health.app, name="health", rich_help_panel="Run a cluster")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,8 +14,8 @@ from unbroken.cli.output import (
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
-    print_json,
+    print_line_or_json,
+    print_result,
 )
 from unbroken.cli.progress import showing_progress
 from unbroken.core.errors import Fenced, NoCheckpoint
@@ -23,6 +24,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
+    from unbroken.checkpoint.archive import Archive
     from unbroken.checkpoint.branch import Branch
 
 _AGENT_EXIT_S = 5.0
@@ -89,19 +91,18 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     --remove NAME deletes a branch with its checkpoints and history, unless it is being trained or
     has branches of its own.
     """
-    with errors_as_exit_codes(as_json):
-        if remove is not None:
-            if step is not None or settings or switch:
-                raise ValueError("--remove NAME takes no STEP, NAME or --set, and no --switch")
-            _remove(directory, lineage, remove, dry_run=dry_run, as_json=as_json)
-        elif dry_run:
-            raise ValueError(_USAGE)
-        else:
-            with showing_progress("Branching", as_json):
-                if switch:
-                    _refuse_while_written(directory, lineage)
-                made = create(directory, step, name, lineage, settings or [], switch=switch)
-            _print_branch(made, has_switched=switch, as_json=as_json)
+    if remove is not None:
+        if step is not None or settings or switch:
+            raise ValueError("--remove NAME takes no STEP, NAME or --set, and no --switch")
+        _remove(directory, lineage, remove, dry_run=dry_run, as_json=as_json)
+    elif dry_run:
+        raise ValueError(_USAGE)
+    else:
+        with showing_progress("Branching", as_json):
+            if switch:
+                _refuse_while_written(directory, lineage)
+            made = create(directory, step, name, lineage, settings or [], switch=switch)
+        print_result(made, partial(_print_branch, has_switched=switch), as_json)
 
 
 def create(
@@ -116,24 +117,29 @@ def create(
     """Create a branch. With `switch`, the run continues on it from its next start."""
     from unbroken.checkpoint.archive import open_lineage
     from unbroken.checkpoint.reference import chosen_lineage, parse_place
+    from unbroken.store.heads import Head, Heads, free_name, read_heads, write_heads
 
     root = parse_place(directory).directory
     folder, lineage = chosen_lineage(directory, lineage)
-    if switch:
-        step, name = _step_and_name(root, folder, lineage, step, name)
-        lineage = _trained_on(folder, lineage, step)
-    if step is None or name is None:
-        raise ValueError(_USAGE)
-    made = open_lineage(folder, lineage).branch(step, name, _pairs(settings))
-    if switch:
-        _switch(root, folder, name)
+    if not switch:
+        if step is None or name is None:
+            raise ValueError(_USAGE)
+        return open_lineage(folder, lineage).branch(step, name, _pairs(settings))
+    archive = open_lineage(folder, lineage)
+    step = _newest_step(archive, root) if step is None else step
+    name = name or free_name(root, read_heads(root) or Heads(), step)
+    made = open_lineage(folder, _trained_on(archive, lineage, step)).branch(
+        step, name, _pairs(settings)
+    )
+    heads = read_heads(root) or Heads()
+    run = next((head.run for head in heads.branches if head.folder_in(root) == folder), "")
+    write_heads(
+        root, structs.replace(heads, branches=(*heads.branches, Head(run=run, lineage=name)))
+    )
     return made
 
 
-def _print_branch(made: Branch, *, has_switched: bool, as_json: bool) -> None:
-    if as_json:
-        print_json(made)
-        return
+def _print_branch(made: Branch, *, has_switched: bool) -> None:
     for change in made.changes:
         console().print(f"changed: {change.pointer}: {change.before} -> {change.after}")
     name = made.lineage
@@ -158,38 +164,18 @@ def _refuse_while_written(directory: str, lineage: str) -> None:
         clock.sleep(0.1)
 
 
-def _step_and_name(
-    root: str, folder: str, lineage: str, step: int | None, name: str | None
-) -> tuple[int, str]:
-    """Fill in the defaults of --switch."""
-    from unbroken.checkpoint.archive import open_lineage
-    from unbroken.store.heads import Heads, free_name, read_heads
-
-    if step is None:
-        steps = open_lineage(folder, lineage).steps()
-        if not steps:
-            raise NoCheckpoint(f"{root} has no checkpoint to branch from")
-        step = steps[-1].step
-    return step, name or free_name(root, read_heads(root) or Heads(), step)
+def _newest_step(archive: Archive, root: str) -> int:
+    if not (checkpoints := archive.steps()):
+        raise NoCheckpoint(f"{root} has no checkpoint to branch from")
+    return checkpoints[-1].step
 
 
-def _trained_on(folder: str, lineage: str, step: int) -> str:
+def _trained_on(archive: Archive, lineage: str, step: int) -> str:
     """Return the lineage that has trained a step: this one, or before its base an ancestor."""
-    from unbroken.checkpoint.archive import open_lineage
-
-    lineages = {one.name: one for one in open_lineage(folder).lineages()}
+    lineages = {one.name: one for one in archive.lineages()}
     while (found := lineages.pop(lineage, None)) and found.parent and step < found.base_step:
         lineage = found.parent
     return lineage
-
-
-def _switch(root: str, folder: str, name: str) -> None:
-    from unbroken.store.heads import Head, Heads, read_heads, write_heads
-
-    heads = read_heads(root) or Heads()
-    run = next((head.run for head in heads.branches if head.folder_in(root) == folder), "")
-    branches = (*heads.branches, Head(run=run, lineage=name))
-    write_heads(root, structs.replace(heads, branches=branches))
 
 
 def _remove(directory: str, lineage: str, name: str, *, dry_run: bool, as_json: bool) -> None:
@@ -198,18 +184,14 @@ def _remove(directory: str, lineage: str, name: str, *, dry_run: bool, as_json: 
 
     folder, _ = chosen_lineage(directory, lineage)
     gone = remove_branch(folder, name, dry_run=dry_run)
-    if as_json:
-        print_json(gone)
-        return
     would, freed = ("would be removed", "would be freed") if dry_run else ("is removed", "freed")
     steps = (
         f"{len(gone.steps)} checkpoints, steps {gone.steps[0]} to {gone.steps[-1]}"
         if gone.steps
         else "without checkpoints"
     )
-    console().print(
-        f"lineage {name} {would}: {steps}; {gone.num_files} files, {size(gone.freed_bytes)} {freed}"
-    )
+    freed = f"{gone.num_files} files, {size(gone.freed_bytes)} {freed}"
+    print_line_or_json(f"lineage {name} {would}: {steps}; {freed}", gone, as_json)
 
 
 def _pairs(settings: Sequence[str]) -> dict[str, str]:

@@ -1,13 +1,16 @@
-"""List all branches of a run, for the commands that work on each of them."""
+"""Open the branch of a run that a command names, or list all of them.
+
+The storage code is imported on first use, because `--help` and `unbroken run` do not need it.
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from unbroken.checkpoint.archive import open_lineage
-from unbroken.checkpoint.reference import chosen_lineage, parse_place
-from unbroken.store.heads import Head, Heads, holds_run, locate, read_heads
-from unbroken.store.paths import MAIN
+from unbroken.core.journal.records import MAIN_LINEAGE
+
+if TYPE_CHECKING:
+    from unbroken.checkpoint.archive import Archive
 
 
 class NamedBranch(NamedTuple):
@@ -23,9 +26,21 @@ class NamedBranch(NamedTuple):
     is_current: bool
 
 
+def open_branch(reference: str, lineage: str) -> Archive:
+    """Open the branch that `DIR@NAME` or `--lineage` names, or else the run's current one."""
+    from unbroken.checkpoint.archive import open_lineage
+    from unbroken.checkpoint.reference import chosen_lineage
+
+    return open_lineage(*chosen_lineage(reference, lineage))
+
+
 def selected_branches(reference: str, lineage: str | None) -> list[NamedBranch]:
     """Return the branch that `DIR@NAME` or `--lineage` names, or else all branches of the run."""
-    folder, named = chosen_lineage(reference, lineage or MAIN)
+    from unbroken.checkpoint.archive import open_lineage
+    from unbroken.checkpoint.reference import chosen_lineage, parse_place
+    from unbroken.store.heads import Head, Heads, holds_run, locate, read_heads
+
+    folder, named = chosen_lineage(reference, lineage or MAIN_LINEAGE)
     root = parse_place(reference).directory
     heads = read_heads(root) or Heads()
     current = locate(root)

@@ -12,14 +12,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
+from unbroken.cli.branches import open_branch
 from unbroken.cli.output import (
     DirArgument,
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
-    print_json,
+    print_result,
     styled,
+    table_of,
 )
 from unbroken.cli.progress import showing_progress
 from unbroken.core.journal.records import MAIN_LINEAGE
@@ -69,26 +70,14 @@ def command(
     With `Batches` or `Sampler`, also check each step's samples. Exits with 1 if a check fails,
     or if the results differ from an uninterrupted run's.
     """
-    with errors_as_exit_codes(as_json):
-        with showing_progress("Certifying", as_json):
-            certificate = _certify(directory, lineage, against, against_lineage)
-        if as_json:
-            print_json(certificate)
-        else:
-            _print(certificate, details=details)
-    raise typer.Exit(0 if certificate.certified and certificate.grade not in _DIFFERING else 1)
-
-
-def _certify(
-    directory: str, lineage: str, against: str | None, against_lineage: str
-) -> Certificate:
-    from unbroken.checkpoint.archive import open_lineage
     from unbroken.checkpoint.reference import chosen_lineage
 
-    if against is not None:
-        against, against_lineage = chosen_lineage(against, against_lineage)
-    run = open_lineage(*chosen_lineage(directory, lineage))
-    return run.certify(against, against_lineage)
+    with showing_progress("Certifying", as_json):
+        if against is not None:
+            against, against_lineage = chosen_lineage(against, against_lineage)
+        certificate = open_branch(directory, lineage).certify(against, against_lineage)
+    print_result(certificate, lambda found: _print(found, details=details), as_json)
+    raise typer.Exit(0 if certificate.certified and certificate.grade not in _DIFFERING else 1)
 
 
 def _facts(certificate: Certificate) -> Table:
@@ -107,16 +96,14 @@ def _facts(certificate: Certificate) -> Table:
         "Losses equal the reference": certificate.losses_equal,
         "State equals the reference": certificate.state_root_equal,
     }
-    table = Table(box=None, show_header=False)
-    table.add_row("Ranks", ranks)
-    for name, count in counts.items():
-        table.add_row(name, f"{count:,}")
-    for name, result in checks.items():
-        table.add_row(name, _CHECK_RESULTS[result])
+    rows = [
+        ("Ranks", ranks),
+        *((name, f"{count:,}") for name, count in counts.items()),
+        *((name, _CHECK_RESULTS[result]) for name, result in checks.items()),
+    ]
     if certificate.fell_back:
-        table.add_row("Damage", "an older checkpoint replaced a damaged one")
-    table.add_row("Hash of the state", certificate.final_root)
-    return table
+        rows.append(("Damage", "an older checkpoint replaced a damaged one"))
+    return table_of((), [*rows, ("Hash of the state", certificate.final_root)])
 
 
 def answer(certificate: Certificate) -> str:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.output import JsonOption, console, print_json, say, styled
 from unbroken.cli.progress import showing_progress
 from unbroken.core.interpreter.floors import require_torch
 from unbroken.core.launch.trial import EVENTS
@@ -64,12 +64,11 @@ def command(
 
     Give these options before `--attach` and any torchrun flags.
     """
-    with errors_as_exit_codes(as_json):
-        require_torch()
-        from unbroken.training.check import check, has_attach_flag
+    require_torch()
+    from unbroken.training.check import check, has_attach_flag
 
-        with showing_progress("Training", as_json):
-            result = check(args, steps, say, scratch)
+    with showing_progress("Training", as_json):
+        result = check(args, steps, say, scratch)
     if as_json:
         print_json(result)
     elif result.verdict == "exact":

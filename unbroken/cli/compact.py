@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from unbroken.cli.branches import open_branch
 from unbroken.cli.output import (
     DirArgument,
     DryRunOption,
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
     print_json,
 )
 from unbroken.cli.progress import showing_progress
@@ -29,28 +29,23 @@ def command(
 
     No checkpoint is removed or changed. Refused while a run or Store is writing.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open_lineage as open_run
-        from unbroken.checkpoint.reference import chosen_lineage
-
-        directory, lineage = chosen_lineage(directory, lineage)
-        with showing_progress("Compacting", as_json):
-            made = open_run(directory, lineage).compact(dry_run=dry_run)
-        if as_json:
-            print_json(made)
-            return
-        if not made.num_packs:
-            console().print("nothing to do: all files are at least half in use")
-            return
-        about = "would be rewritten" if dry_run else "rewritten"
-        steps = ", ".join(map(str, made.steps)) or "none"
-        console().print(
-            f"{about}: {made.num_chunks} chunks copied, {made.num_whole} deltas stored in full; "
-            f"affected checkpoints: {steps}"
-        )
-        freed = (
-            "about " + size(made.freed_bytes) + " would be freed"
-            if dry_run
-            else size(made.freed_bytes) + " freed"
-        )
-        console().print(f"{made.num_packs} packs, {size(made.written_bytes)} written, {freed}")
+    with showing_progress("Compacting", as_json):
+        made = open_branch(directory, lineage).compact(dry_run=dry_run)
+    if as_json:
+        print_json(made)
+        return
+    if not made.num_packs:
+        console().print("nothing to do: all files are at least half in use")
+        return
+    about = "would be rewritten" if dry_run else "rewritten"
+    steps = ", ".join(map(str, made.steps)) or "none"
+    console().print(
+        f"{about}: {made.num_chunks} chunks copied, {made.num_whole} deltas stored in full; "
+        f"affected checkpoints: {steps}"
+    )
+    freed = (
+        "about " + size(made.freed_bytes) + " would be freed"
+        if dry_run
+        else size(made.freed_bytes) + " freed"
+    )
+    console().print(f"{made.num_packs} packs, {size(made.written_bytes)} written, {freed}")

@@ -6,9 +6,10 @@ import secrets
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from unbroken.cli import planning
-from unbroken.cli.output import DirArgument, LineageOption, errors_as_exit_codes, say, seconds
+from unbroken.cli.output import DirArgument, LineageOption, say, seconds
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.host.hosts import dashboard_token
 from unbroken.core.host.os import die_with_parent, parent_pid, yield_to_others
@@ -55,41 +56,33 @@ def command(
         yield_to_others()
         if parent_pid() != launcher:
             return
-    with errors_as_exit_codes(as_json=False):
-        from unbroken.cli.many_runs import fleet_of
-        from unbroken.reporting.run_folders import find_runs
-        from unbroken.web.fleet import Fleet
-        from unbroken.web.server import Site, listen, serve
-        from unbroken.web.watcher import Options, Watcher
+    from unbroken.cli.many_runs import fleet_of
+    from unbroken.reporting.run_folders import find_runs
+    from unbroken.web.fleet import Fleet
+    from unbroken.web.server import Site, listen, serve
+    from unbroken.web.watcher import Watcher
 
-        given, clock = dashboard_token(), SystemClock()
-        token = given or secrets.token_hex(24)
-        folder, lineage = planning.watched(directory, lineage)
-        per_hour, limit = planning.price_and_budget(price, budget)
-        stall_s = None if stall_after is None else seconds("--stall-after", stall_after)
-        options = Options(
-            lineage=lineage,
-            price=per_hour,
-            budget=limit,
-            total_steps=total_steps,
-            stall_after_s=stall_s,
+    given, clock = dashboard_token(), SystemClock()
+    token = given or secrets.token_hex(24)
+    folder, options = planning.watched(directory, lineage, price, budget, total_steps)
+    if stall_after is not None:
+        options = replace(options, stall_after_s=seconds("--stall-after", stall_after))
+
+    def find_fleet() -> Fleet | None:
+        runs = find_runs(folder) if launcher is None else {}
+        return fleet_of(folder, runs, options, with_metrics=True) if runs else None
+
+    watcher: Watcher | Fleet | None = find_fleet()
+    if watcher is None:
+        watcher = Watcher(folder, options, clock)
+        try:
+            watcher.update(with_history=False)
+        except NoCheckpoint as error:
+            say(f"{error}. Waiting for a run to start there.")
+    with listen(host, port) as listener:
+        say(
+            "the dashboard is at "
+            f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/"
+            + ("" if given else f"?token={token}")
         )
-
-        def find_fleet() -> Fleet | None:
-            runs = find_runs(folder) if launcher is None else {}
-            return fleet_of(folder, runs, options, with_metrics=True) if runs else None
-
-        watcher: Watcher | Fleet | None = find_fleet()
-        if watcher is None:
-            watcher = Watcher(folder, options, clock)
-            try:
-                watcher.update(with_history=False)
-            except NoCheckpoint as error:
-                say(f"{error}. Waiting for a run to start there.")
-        with listen(host, port) as listener:
-            say(
-                "the dashboard is at "
-                f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/"
-                + ("" if given else f"?token={token}")
-            )
-            serve(Site(watcher, find_fleet, token, clock), listener)
+        serve(Site(watcher, find_fleet, token, clock), listener)

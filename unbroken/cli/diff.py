@@ -5,15 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.table import Table
 
 from unbroken.cli.output import (
     JsonOption,
     console,
-    errors_as_exit_codes,
     mention_other_trainings,
-    print_json,
+    print_result,
     styled,
+    table_of,
 )
 from unbroken.cli.progress import showing_progress
 
@@ -48,19 +47,15 @@ def command(
     Lists the variables that differ and the first step with different samples, loss or state. Exits
     with 1 if anything differs.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open_lineage as open_run
-        from unbroken.checkpoint.reference import chosen
+    from unbroken.checkpoint.archive import open_lineage as open_run
+    from unbroken.checkpoint.reference import chosen
 
-        one, two = chosen(a), chosen(b)
-        with showing_progress("Comparing", as_json):
-            found = open_run(one.directory, one.lineage).diff(
-                open_run(two.directory, two.lineage), one.step, two.step
-            )
-        if as_json:
-            print_json(found)
-        else:
-            _print(found)
+    one, two = chosen(a), chosen(b)
+    with showing_progress("Comparing", as_json):
+        found = open_run(one.directory, one.lineage).diff(
+            open_run(two.directory, two.lineage), one.step, two.step
+        )
+    print_result(found, _print, as_json)
     raise typer.Exit(0 if found.equal else 1)
 
 
@@ -71,12 +66,8 @@ def _print(found: Diff) -> None:
     )
     counted = [one for one in found.differences if one.counts]
     if counted:
-        table = Table(
-            "variable", "role", "", "A", "B", "elements", "largest difference", "first at", box=None
-        )
-        for one in counted:
-            table.add_row(*_row(one))
-        console().print(table)
+        header = ("variable", "role", "", "A", "B", "elements", "largest difference", "first at")
+        console().print(table_of(header, map(_row, counted)))
     for one in found.differences:
         if not one.counts and one.what == "value" and not one.rank:
             console().print(f"recorded only: {one.name} is {one.before} and {one.after}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated
 
@@ -10,13 +11,21 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
+from unbroken import __version__
+from unbroken.cli.output import (
+    JsonOption,
+    console,
+    print_json,
+    print_result,
+    styled,
+    table_of,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.ports import SystemClock, whole_environment
+from unbroken.health.doctor.findings import Finding, judged
 
 if TYPE_CHECKING:
     from unbroken.health.doctor.examine import Report
-    from unbroken.health.doctor.findings import Finding
 
 STYLES = {"ok": "green", "warning": "yellow", "problem": "red"}
 
@@ -53,36 +62,37 @@ def command(
 
     With an object store URL, only the store is checked. Exits with 1 if a run could not work.
     """
-    with errors_as_exit_codes(as_json):
-        if config and directory is not None:
-            raise ValueError("--config does not depend on a folder: leave DIR out")
-        if notify and (config or patches or directory is not None):
-            raise ValueError("--notify only sends a test: leave DIR, --config and --patches out")
-        if patches:
-            _show_patches(as_json)
-            return
-        if config:
-            _show_options(as_json)
-            return
-        from unbroken.health.doctor.examine import examine
-        from unbroken.health.doctor.object_store import examine_place
-        from unbroken.launch_options import preload_in_force
-        from unbroken.store.tiers.choose import is_object
-        from unbroken.store.tiers.disk import local_path
+    if config and directory is not None:
+        raise ValueError("--config does not depend on a folder: leave DIR out")
+    if notify and (config or patches or directory is not None):
+        raise ValueError("--notify only sends a test: leave DIR, --config and --patches out")
+    if patches:
+        _show_patches(as_json)
+        return
+    if config:
+        _show_options(as_json)
+        return
+    from unbroken.core.interpreter.build import build_id
+    from unbroken.health.doctor.examine import examine
+    from unbroken.health.doctor.object_store import examine_place
+    from unbroken.launch_options import preload_in_force
+    from unbroken.store.tiers.choose import is_object
+    from unbroken.store.tiers.disk import local_path
 
-        with showing_progress("Checking", as_json):
-            if notify:
-                report = _send_test_alert()
-            elif directory is not None and is_object(directory):
-                report = examine_place(directory, SystemClock())
-            else:
-                folder = local_path(directory) if directory is not None else None
-                more = [_timeouts(), *_link_flaps(), _patches(), _build()]
-                report = examine(folder, preload_in_force(), SystemClock(), more)
-        if as_json:
-            print_json(report)
+    with showing_progress("Checking", as_json):
+        if notify:
+            report = _send_test_alert()
+        elif directory is not None and is_object(directory):
+            report = examine_place(directory, SystemClock())
         else:
-            _print(report)
+            folder = local_path(directory) if directory is not None else None
+            more = [
+                *_timeouts(),
+                _patches(),
+                judged("unbroken", f"{__version__}, build {build_id()}"),
+            ]
+            report = examine(folder, preload_in_force(), SystemClock(), more)
+    print_result(report, _print, as_json)
     raise typer.Exit(0 if report.ok else 1)
 
 
@@ -92,7 +102,6 @@ def _send_test_alert() -> Report:
     from unbroken.health.alerts.delivery import deliver
     from unbroken.health.alerts.job_events import event_alert
     from unbroken.health.doctor.examine import Report
-    from unbroken.health.doctor.findings import judged
 
     options = options_in_force()
     if options is None:
@@ -115,43 +124,27 @@ def _send_test_alert() -> Report:
     return Report(ok=failure is None, directory=None, findings=(found,))
 
 
-def _build() -> Finding:
-    from unbroken import __version__
-    from unbroken.core.interpreter.build import build_id
-    from unbroken.health.doctor.findings import judged
-
-    return judged("unbroken", f"{__version__}, build {build_id()}")
-
-
-def _timeouts() -> Finding:
+def _timeouts() -> Iterator[Finding]:
     from unbroken.core.host.hosts import Timeouts
-    from unbroken.core.options.settings import find_file, gather, read_file
+    from unbroken.core.host.nccl import rdma
+    from unbroken.core.options.settings import in_force
     from unbroken.health.doctor import checks
-    from unbroken.health.doctor.findings import judged
     from unbroken.launch_options import LAUNCH
     from unbroken.training.config import RUN
 
     try:
-        launch, run = (gather(table, {}, read_file(find_file())) for table in (LAUNCH, RUN))
+        launch, run = in_force(LAUNCH), in_force(RUN)
     except ValueError as error:
-        return judged("timeouts", "not checked", warning=str(error))
-    return checks.timeouts(
-        Timeouts(launch["node_timeout_s"].value),
-        run["collective_timeout"].value,
-        run["hang_timeout"].value,
-    )
-
-
-def _link_flaps() -> list[Finding]:
-    from unbroken.core.host.nccl import rdma
-    from unbroken.health.doctor import checks
-
-    found = rdma()
-    return [] if found is None else [checks.link_flaps(found)]
+        yield judged("timeouts", "not checked", warning=str(error))
+    else:
+        nodes = Timeouts(launch["node_timeout_s"].value)
+        yield checks.timeouts(nodes, run["collective_timeout"].value, run["hang_timeout"].value)
+    if (found := rdma()) is not None:
+        yield checks.link_flaps(found)
 
 
 def _patches() -> Finding:
-    from unbroken.health.doctor.findings import judged
+
     from unbroken.integrations.patch_list import patched_libraries
     from unbroken.integrations.versions import SHORTCUTS_BELOW, untested_for_shortcuts
 
@@ -201,10 +194,8 @@ def _show_options(as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    table = Table("section", "option", "value", "from", box=None)
-    for one in found.options:
-        table.add_row(one.section, one.name, str(one.value), one.origin)
-    console().print(table)
+    rows = ((one.section, one.name, str(one.value), one.origin) for one in found.options)
+    console().print(table_of(("section", "option", "value", "from"), rows))
     console().print(f"file: {found.file or 'none'}")
     for name, near in found.strange_variables.items():
         console().print(

@@ -6,26 +6,25 @@ import re
 import shlex
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
-from msgspec.structs import replace
 
-from unbroken.cli import planning
 from unbroken.cli.output import (
     JsonOption,
     console,
-    errors_as_exit_codes,
     mention_other_trainings,
     print_json,
+    print_line_or_json,
+    print_rows,
     seconds,
 )
 from unbroken.cli.progress import showing_progress
+from unbroken.cluster.health import schedulers
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.readable.amounts import abbreviate
-
-if TYPE_CHECKING:
-    from unbroken.health.drains import Drain, Launcher
+from unbroken.health import drains
+from unbroken.health.records import MAX_MESSAGE_CHARS
 
 POLL_S = 0.2
 MAX_NAMED = 16
@@ -72,29 +71,19 @@ def command(
 
     Exits with 1 if the node still has ranks.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.health.drains import read_drains
-
-        base, wait_s = _base(directory), seconds("--wait", wait, allow_zero=True)
-        if node is None:
-            if undo or cordon:
-                raise ValueError(
-                    f"name a node. `unbroken drain {shlex.quote(directory)}` lists them."
-                )
-            _list(base, as_json)
-            return
-        name = _resolve(node, _roster(base), read_drains(base), must_exist=undo)
-        with showing_progress(f"Waiting for {name}", as_json):
-            scheduler = None if cordon is None else cordon.value
-            state, text = (
-                _undo(base, name, scheduler)
-                if undo
-                else _drain(base, name, reason, scheduler, wait_s)
-            )
-        if as_json:
-            print_json({"node": name, "state": state, "text": text})
-        else:
-            console().print(text)
+    base, wait_s = _base(directory), seconds("--wait", wait, allow_zero=True)
+    if node is None:
+        if undo or cordon:
+            raise ValueError(f"name a node. `unbroken drain {shlex.quote(directory)}` lists them.")
+        _list(base, as_json)
+        return
+    name = _resolve(node, _roster(base), drains.read_drains(base), must_exist=undo)
+    with showing_progress(f"Waiting for {name}", as_json):
+        scheduler = None if cordon is None else cordon.value
+        state, text = (
+            _undo(base, name, scheduler) if undo else _drain(base, name, reason, scheduler, wait_s)
+        )
+    print_line_or_json(text, {"node": name, "state": state, "text": text}, as_json)
     raise typer.Exit(1 if state == "draining" else 0)
 
 
@@ -110,18 +99,13 @@ def _base(directory: str) -> Path:
     return base
 
 
-def _now_s() -> float:
-    return unix_time(SystemClock())
+def _roster(base: Path) -> list[drains.Launcher]:
 
-
-def _roster(base: Path) -> list[Launcher]:
-    from unbroken.health.drains import read_roster
-
-    return read_roster(base, _now_s())
+    return drains.read_roster(base, unix_time(SystemClock()))
 
 
 def _resolve(
-    text: str, roster: list[Launcher], requests: dict[str, Drain], *, must_exist: bool
+    text: str, roster: list[drains.Launcher], requests: dict[str, drains.Drain], *, must_exist: bool
 ) -> str:
     """Return the name of the node that `text` stands for.
 
@@ -150,20 +134,16 @@ def _resolve(
 def _drain(
     base: Path, name: str, reason: str, scheduler: str | None, wait_s: float
 ) -> tuple[str, str]:
-    from unbroken.cluster.health import schedulers
-    from unbroken.health import drains
-    from unbroken.health.records import MAX_MESSAGE_CHARS
 
+    clock = SystemClock()
     earlier = drains.read_drains(base).get(name)
     reason = " ".join(reason.split())[:MAX_MESSAGE_CHARS] or "no reason given"
-    request = drains.Drain(
-        name, reason, "user", _now_s(), scheduler=earlier.scheduler if earlier else ""
-    )
+    cordoned = earlier.scheduler if earlier else ""
+    request = drains.Drain(name, reason, "user", unix_time(clock), scheduler=scheduler or cordoned)
     if scheduler:
         schedulers.cordon(scheduler, name, reason)
-        request = replace(request, scheduler=scheduler)
     drains.write(base, request)
-    clock, deadline_s = SystemClock(), _now_s() + wait_s
+    deadline_s = clock.monotonic() + wait_s
     also = f" It is {schedulers.SCHEDULERS[scheduler]}." if scheduler else ""
     undo = f"{also}\nTo use it again: unbroken drain {shlex.quote(str(base))} {name} --undo"
     while entry := next((one for one in _roster(base) if one.node == name), None):
@@ -174,7 +154,7 @@ def _drain(
                 "draining",
                 f"{name} keeps its ranks for now, and a snapshot is requested. {obstacle}{undo}",
             )
-        if _now_s() >= deadline_s:
+        if clock.monotonic() >= deadline_s:
             return (
                 "draining",
                 f"{name} still has its ranks after {wait_s:g} s. The request stands.{undo}",
@@ -187,8 +167,6 @@ def _drain(
 
 
 def _undo(base: Path, name: str, scheduler: str | None) -> tuple[str, str]:
-    from unbroken.cluster.health import schedulers
-    from unbroken.health import drains
 
     request = drains.read_drains(base).get(name)
     scheduler = scheduler or (request.scheduler if request else None)
@@ -202,9 +180,8 @@ def _undo(base: Path, name: str, scheduler: str | None) -> tuple[str, str]:
 
 
 def _list(base: Path, as_json: bool) -> None:
-    from unbroken.health.drains import read_drains
 
-    requests, roster = read_drains(base), {one.node: one for one in _roster(base)}
+    requests, roster = drains.read_drains(base), {one.node: one for one in _roster(base)}
     nodes = []
     for name in roster | requests:
         index, request = roster[name].index if name in roster else None, requests.get(name)
@@ -226,7 +203,7 @@ def _list(base: Path, as_json: bool) -> None:
     if as_json:
         print_json({"nodes": nodes})
     elif nodes:
-        planning.print_rows(
+        print_rows(
             [
                 list(nodes[0]),
                 *(

@@ -13,9 +13,7 @@ from unbroken.cli.output import (
     JsonOption,
     LineageOption,
     StepOption,
-    console,
-    errors_as_exit_codes,
-    print_json,
+    print_line_or_json,
     say,
 )
 from unbroken.cli.progress import showing_progress
@@ -55,29 +53,24 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     an adapter folder. The run of an attached Megatron-LM job can also become a folder for its
     --load. A running job is first asked to save its newest step. Never overwrites.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open_lineage as open_run
-        from unbroken.checkpoint.export import check_request
-        from unbroken.checkpoint.reference import chosen, parse_place
-        from unbroken.cli.job_requests import RunningJob
-        from unbroken.store.heads import locate
+    from unbroken.checkpoint.archive import open_lineage as open_run
+    from unbroken.checkpoint.export import check_request
+    from unbroken.checkpoint.reference import chosen, parse_place
+    from unbroken.cli.job_requests import RunningJob
+    from unbroken.store.heads import locate
 
-        place = chosen(directory, lineage, step)
-        archive = open_run(place.directory, place.lineage)
-        root, notes = parse_place(directory).directory, []
-        check_request(to, as_choice(format_), place.directory)  # before the job is asked to save
-        if place.step is None and (place.directory, place.lineage) == locate(root):
-            # A run whose state cannot be told may still have a checkpoint to export.
-            with suppress(UnbrokenError), showing_progress("Saving the newest step", as_json):
-                notes = RunningJob(root).catch_up()
-        with showing_progress("Exporting", as_json):
-            made = archive.export(
-                to, place.step, format_, allow_lossy=allow_lossy, optimizer=optimizer
-            )
-        made = structs.replace(made, notes=[*made.notes, *notes])
-        for note in made.notes:
-            say(note)
-        if as_json:
-            print_json(made)
-        else:
-            console().print(f"exported step {made.step} to {made.path}: {', '.join(made.files)}")
+    place = chosen(directory, lineage, step)
+    archive = open_run(place.directory, place.lineage)
+    root, notes = parse_place(directory).directory, []
+    check_request(to, as_choice(format_), place.directory)  # before the job is asked to save
+    if place.step is None and (place.directory, place.lineage) == locate(root):
+        # A run whose state cannot be told may still have a checkpoint to export.
+        with suppress(UnbrokenError), showing_progress("Saving the newest step", as_json):
+            notes = RunningJob(root).catch_up()
+    with showing_progress("Exporting", as_json):
+        made = archive.export(to, place.step, format_, allow_lossy=allow_lossy, optimizer=optimizer)
+    made = structs.replace(made, notes=[*made.notes, *notes])
+    for note in made.notes:
+        say(note)
+    line = f"exported step {made.step} to {made.path}: {', '.join(made.files)}"
+    print_line_or_json(line, made, as_json)

@@ -16,11 +16,12 @@ from unbroken.cli import planning
 from unbroken.cli.output import (
     JsonOption,
     console,
-    errors_as_exit_codes,
     mention_other_trainings,
     print_json,
+    print_result,
     seconds,
     styled,
+    with_exit_codes,
 )
 from unbroken.cli.progress import showing_progress
 from unbroken.core.host.hosts import own_node_name
@@ -74,6 +75,7 @@ FailuresOption = Annotated[
 
 
 @app.callback(invoke_without_command=True)
+@with_exit_codes
 def command(
     context: typer.Context,
     *,
@@ -129,60 +131,60 @@ def command(
 
     Exits with 1 if the node is failing.
     """
-    with errors_as_exit_codes(as_json):
-        live_options = watch or dcgm or check or record or model
-        if context.invoked_subcommand:
-            if saved or live_options or as_json:
-                raise ValueError(f"put the options after `{context.invoked_subcommand}`.")
-            return
-        from unbroken.health.collectors.sampler import collect, node_collectors
-        from unbroken.health.formats.detect import read_saved
-        from unbroken.health.monitor import Monitor
-        from unbroken.health.predictor import Predictor
-        from unbroken.health.recorder import Recorder
-        from unbroken.health.records import MIB, merge
-        from unbroken.health.report import PARTS, blind_spots, build_report
+    live_options = watch or dcgm or check or record or model
+    if context.invoked_subcommand:
+        if saved or live_options or as_json:
+            raise ValueError(f"put the options after `{context.invoked_subcommand}`.")
+        return
+    from unbroken.health.collectors.sampler import collect, node_collectors
+    from unbroken.health.formats.detect import read_saved
+    from unbroken.health.monitor import Monitor
+    from unbroken.health.predictor import Predictor
+    from unbroken.health.recorder import Recorder
+    from unbroken.health.records import MIB, merge
+    from unbroken.health.report import PARTS, blind_spots, build_report
 
-        show = print_json if as_json else _print_report
-        predictor, clock = Predictor(expect_gpus), SystemClock()
-        if saved:
-            if live_options:
-                raise ValueError(
-                    "--from reads saved output. Use it without --watch, --dcgm, --check, --record "
-                    "and --model."
-                )
-            sample = merge(map(read_saved, saved))
-            for part in blind_spots(sample):
-                sample.unavailable.setdefault(
-                    part, f"not in the saved output; add that of {PARTS[part][1]}"
-                )
-            show(report := build_report(sample, predictor.assess(0, sample)))
-        else:
-            interval_s, timeout_s = seconds("--interval", interval), seconds("--timeout", timeout)
-            collectors = node_collectors(
-                clock,
-                timeout_s=timeout_s,
-                since_s=seconds("--since", since),
-                dcgm_url=dcgm,
-                checks=check or (),
+    show = print_json if as_json else _print_report
+    predictor, clock = Predictor(expect_gpus), SystemClock()
+    if saved:
+        if live_options:
+            raise ValueError(
+                "--from reads saved output. Use it without --watch, --dcgm, --check, --record "
+                "and --model."
             )
-            monitor = Monitor(
-                clock,
-                predictor,
-                Recorder(record, own_node_name(), record_mib * MIB) if record else None,
-                model,
+        sample = merge(map(read_saved, saved))
+        for part in blind_spots(sample):
+            sample.unavailable.setdefault(
+                part, f"not in the saved output; add that of {PARTS[part][1]}"
             )
-            show(report := monitor.update(collect(collectors, clock, timeout_s)))
-            with contextlib.suppress(KeyboardInterrupt):
-                while watch:
-                    clock.sleep(interval_s)
-                    previous, report = report, monitor.update(collect(collectors, clock, timeout_s))
-                    if as_json or _problems(report) != _problems(previous):
-                        show(report)
+        show(report := build_report(sample, predictor.assess(0, sample)))
+    else:
+        interval_s, timeout_s = seconds("--interval", interval), seconds("--timeout", timeout)
+        collectors = node_collectors(
+            clock,
+            timeout_s=timeout_s,
+            since_s=seconds("--since", since),
+            dcgm_url=dcgm,
+            checks=check or (),
+        )
+        monitor = Monitor(
+            clock,
+            predictor,
+            Recorder(record, own_node_name(), record_mib * MIB) if record else None,
+            model,
+        )
+        show(report := monitor.update(collect(collectors, clock, timeout_s)))
+        with contextlib.suppress(KeyboardInterrupt):
+            while watch:
+                clock.sleep(interval_s)
+                previous, report = report, monitor.update(collect(collectors, clock, timeout_s))
+                if as_json or _problems(report) != _problems(previous):
+                    show(report)
     raise typer.Exit(1 if report.verdict == "failing" else 0)
 
 
 @app.command()
+@with_exit_codes
 def train(
     telemetry: TelemetryArgument,
     *,
@@ -219,29 +221,29 @@ def train(
     as_json: JsonOption = False,
 ) -> None:
     """Fit a failure model on the earliest 70 % of the telemetry, and score it on the rest."""
-    with errors_as_exit_codes(as_json):
-        lead_s = seconds("--lead", lead, allow_zero=True)
-        threshold = _threshold(
-            alarm_cost, failure_cost, planning.given_inputs(settings, gpus=gpus), run
-        )
-        from unbroken.health.learning import model as learning
-        from unbroken.health.learning.dataset import load_dataset
-        from unbroken.health.verdicts import MODEL_WINDOW_S
+    lead_s = seconds("--lead", lead, allow_zero=True)
+    threshold = _threshold(
+        alarm_cost, failure_cost, planning.given_inputs(settings, gpus=gpus), run
+    )
+    from unbroken.health.learning import model as learning
+    from unbroken.health.learning.dataset import load_dataset
+    from unbroken.health.verdicts import MODEL_WINDOW_S
 
-        with showing_progress("Reading telemetry", as_json):
-            data = load_dataset(telemetry, failures, time_unit.value if time_unit else None)
-            trained = learning.train(data, threshold, lead_s + MODEL_WINDOW_S, lead_s)
-            score = learning.evaluate(trained, data)
-        trained.save(model)
-        if not as_json:
-            console().print(
-                f"Wrote {model}. It raises an alarm from a risk of {threshold:.1%}. On the "
-                f"held-out period, {lead_s / 60:g} to {trained.horizon_s / 60:g} minutes ahead:"
-            )
-        (print_json if as_json else _print_score)(score)
+    with showing_progress("Reading telemetry", as_json):
+        data = load_dataset(telemetry, failures, time_unit.value if time_unit else None)
+        trained = learning.train(data, threshold, lead_s + MODEL_WINDOW_S, lead_s)
+        score = learning.evaluate(trained, data)
+    trained.save(model)
+    if not as_json:
+        console().print(
+            f"Wrote {model}. It raises an alarm from a risk of {threshold:.1%}. On the "
+            f"held-out period, {lead_s / 60:g} to {trained.horizon_s / 60:g} minutes ahead:"
+        )
+    print_result(score, _print_score, as_json)
 
 
 @app.command()
+@with_exit_codes
 def evaluate(
     telemetry: TelemetryArgument,
     failures: FailuresOption = None,
@@ -252,16 +254,15 @@ def evaluate(
     time_unit: TimeUnitOption = None,
 ) -> None:
     """Score a model on the telemetry after its training period."""
-    with errors_as_exit_codes(as_json):
-        from unbroken.health.learning import model as learning
-        from unbroken.health.learning.dataset import load_dataset
+    from unbroken.health.learning import model as learning
+    from unbroken.health.learning.dataset import load_dataset
 
-        with showing_progress("Reading telemetry", as_json):
-            score = learning.evaluate(
-                learning.Model.load(model),
-                load_dataset(telemetry, failures, time_unit.value if time_unit else None),
-            )
-        (print_json if as_json else _print_score)(score)
+    with showing_progress("Reading telemetry", as_json):
+        score = learning.evaluate(
+            learning.Model.load(model),
+            load_dataset(telemetry, failures, time_unit.value if time_unit else None),
+        )
+    print_result(score, _print_score, as_json)
 
 
 def _threshold(

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say
+from unbroken.cli.output import JsonOption, console, print_json, say
 from unbroken.cli.progress import showing_progress
 from unbroken.core.readable.amounts import size
 
@@ -30,22 +30,21 @@ def command(
     Reads torch, DCP, safetensors, Hugging Face, Lightning and Orbax checkpoints into a new folder.
     No code in the source is executed.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import import_checkpoint
-        from unbroken.checkpoint.importing.files import printable
+    from unbroken.checkpoint.archive import import_checkpoint
+    from unbroken.checkpoint.importing.files import printable
 
-        with showing_progress("Reading the source", as_json):
-            made = import_checkpoint(source, directory, step)
-        for note in (*made.notes, *(f"not stored: {text}" for text in made.not_stored)):
-            say(printable(note))
-        if as_json:
-            print_json(made)
-            return
-        out = console()
-        out.print(
-            f"{made.format}: imported {made.num_tensors} tensors ({size(made.size_bytes)}) into "
-            f"{made.path} as step {made.step}"
-        )
-        out.print(f"understood: {', '.join(made.taken) or 'nothing, but all is stored'}")
-        if made.left_over:
-            out.print(f"stored, but not understood: {printable(', '.join(made.left_over))}")
+    with showing_progress("Reading the source", as_json):
+        made = import_checkpoint(source, directory, step)
+    for note in (*made.notes, *(f"not stored: {text}" for text in made.not_stored)):
+        say(printable(note))
+    if as_json:
+        print_json(made)
+        return
+    out = console()
+    out.print(
+        f"{made.format}: imported {made.num_tensors} tensors ({size(made.size_bytes)}) into "
+        f"{made.path} as step {made.step}"
+    )
+    out.print(f"understood: {', '.join(made.taken) or 'nothing, but all is stored'}")
+    if made.left_over:
+        out.print(f"stored, but not understood: {printable(', '.join(made.left_over))}")

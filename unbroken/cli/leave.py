@@ -15,7 +15,6 @@ import typer
 from unbroken.cli.output import (
     JsonOption,
     console,
-    errors_as_exit_codes,
     print_json,
     say_on_own_line,
 )
@@ -50,8 +49,7 @@ def command(
     step. A plain loop trains on until it has saved its next checkpoint. The run folder stays
     usable.
     """
-    with errors_as_exit_codes(as_json):
-        checkpoint = _launch(args, *_run_to_leave(_attached_folder(args)))
+    checkpoint = _launch(args, *_run_to_leave(_attached_folder(args)))
     if as_json:
         print_json(checkpoint)
         return

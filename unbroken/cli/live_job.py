@@ -15,9 +15,7 @@ from unbroken.cli import branch
 from unbroken.cli.output import (
     DirArgument,
     JsonOption,
-    console,
-    errors_as_exit_codes,
-    print_json,
+    print_line_or_json,
 )
 from unbroken.cli.progress import showing_progress
 
@@ -27,7 +25,7 @@ def stop(directory: DirArgument, as_json: JsonOption = False) -> None:
 
     The job exits with 143, and the same command continues it. Slurm does not requeue it.
     """
-    with errors_as_exit_codes(as_json), showing_progress("Stopping", as_json):
+    with showing_progress("Stopping", as_json):
         from unbroken.cli.job_requests import RunningJob
 
         job = RunningJob(directory)
@@ -38,7 +36,7 @@ def stop(directory: DirArgument, as_json: JsonOption = False) -> None:
     text = "Stopped before the first checkpoint" if step is None else f"Stopped at step {step:,}"
     text = f"{text}{where}."
     text = f"{text} The same command continues." if was_running else f"No job runs in {directory}."
-    _print(text, as_json, step=step, was_running=was_running)
+    print_line_or_json(text, {"step": step, "was_running": was_running}, as_json)
 
 
 def save(
@@ -49,16 +47,15 @@ def save(
     as_json: JsonOption = False,
 ) -> None:
     """Take a checkpoint of a running job now, and wait until it is stored."""
-    with errors_as_exit_codes(as_json), showing_progress("Saving", as_json):
+    with showing_progress("Saving", as_json):
         from unbroken.cli.job_requests import RunningJob
 
         job = RunningJob(directory)
         present = job.in_present_training()
         step = present.save(keep=keep)
     where = "" if present is job else f" in {present.root}"
-    _print(
-        f"Saved step {step:,}{where}{' as a milestone' * keep}.", as_json, step=step, milestone=keep
-    )
+    text = f"Saved step {step:,}{where}{' as a milestone' * keep}."
+    print_line_or_json(text, {"step": step, "milestone": keep}, as_json)
 
 
 def rollback(
@@ -72,7 +69,7 @@ def rollback(
 
     The run continues on a new branch, and the later steps are kept.
     """
-    with errors_as_exit_codes(as_json), showing_progress("Going back", as_json):
+    with showing_progress("Going back", as_json):
         from unbroken.cli.job_requests import RunningJob
         from unbroken.store.heads import find_head, read_heads
 
@@ -83,11 +80,5 @@ def rollback(
     how = "The job trains on from there." if is_running else "The same command continues there."
     kept = shlex.quote(f"{job.root}@{left}")
     text = f"Went back to step {step:,}. {how} The later steps are kept as {kept}."
-    _print(text, as_json, step=step, branch=made.lineage, left=left, is_running=is_running)
-
-
-def _print(text: str, as_json: bool, **facts: object) -> None:
-    if as_json:
-        print_json(facts)
-    else:
-        console().print(text)
+    facts = {"step": step, "branch": made.lineage, "left": left, "is_running": is_running}
+    print_line_or_json(text, facts, as_json)

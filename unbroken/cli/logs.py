@@ -10,9 +10,7 @@ from unbroken.cli.output import (
     DirArgument,
     JsonOption,
     LineageOption,
-    console,
-    errors_as_exit_codes,
-    print_json,
+    print_line_or_json,
 )
 from unbroken.cli.progress import showing_progress
 from unbroken.core.journal.records import MAIN_LINEAGE
@@ -36,20 +34,17 @@ def command(
 
     Writes the committed steps that the sink does not have yet. A new sink receives all of them.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.loggers.choose import targets
-        from unbroken.loggers.feed import complete
-        from unbroken.store.tiers.choose import named
+    from unbroken.checkpoint.reference import chosen_lineage
+    from unbroken.loggers.choose import targets
+    from unbroken.loggers.feed import complete
+    from unbroken.store.tiers.choose import named
 
-        directory, lineage = chosen_lineage(directory, lineage)
-        (target,) = targets(to)
-        with showing_progress("Sending steps", as_json):
-            before, now = complete(target, named(directory), lineage)
-        if as_json:
-            print_json({"sink": str(target), "held": before, "written": now - before, "holds": now})
-        else:
-            console().print(
-                f"{target}: wrote {now - before} steps after step {before}; now complete up to "
-                f"step {now}"
-            )
+    directory, lineage = chosen_lineage(directory, lineage)
+    (target,) = targets(to)
+    with showing_progress("Sending steps", as_json):
+        before, now = complete(target, named(directory), lineage)
+    print_line_or_json(
+        f"{target}: wrote {now - before} steps after step {before}; now complete up to step {now}",
+        {"sink": str(target), "held": before, "written": now - before, "holds": now},
+        as_json,
+    )

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from unbroken.cli.branches import selected_branches
 from unbroken.cli.output import (
     DirArgument,
     JsonOption,
     LineagesOption,
     console,
-    errors_as_exit_codes,
     print_json,
     say,
 )
@@ -38,48 +38,46 @@ def command(
     as_json: JsonOption = False,
 ) -> None:
     """List the checkpoints of a run and its branches, oldest first."""
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open_lineage
-        from unbroken.cli.branches import selected_branches
+    from unbroken.checkpoint.archive import open_lineage
 
-        branches = selected_branches(directory, lineage)
-        archives = {one: open_lineage(one.folder, one.lineage) for one in branches}
-        found = [
-            msgspec.structs.replace(one, lineage=branch.name)
-            for branch, archive in archives.items()
-            for one in archive.steps()
-        ]
-        between = [
-            msgspec.structs.replace(one, lineage=branch.name)
-            for branch, archive in (archives.items() if with_replayable else ())
-            if any(one.name == branch.lineage and one.replay is None for one in archive.lineages())
-            for one in archive.replayable()
-        ]
-        damage = [text for archive in archives.values() for text in archive.damage]
-        for text in damage:
-            say(f"damaged: {text}")
-        if as_json:
-            print_json(
-                [*found, *({"kind": "replayable", **msgspec.to_builtins(one)} for one in between)]
-            )
-            return
-        if not found and not damage:
-            console().print("no checkpoint yet")
-            return
-        if not found:
-            console().print("no usable checkpoint")
-            raise typer.Exit(1)
-        print(terminal_safe(_table(found, with_lineage=len(branches) > 1)))
-        for one in between:
-            console().print(_describe_steps(one))
-        for branch in branches:
-            if branch.is_current and branch.name != MAIN_LINEAGE:
-                console().print(f"the run continues on the branch {branch.name}")
-        by_folder = {branch.folder: archive for branch, archive in archives.items()}
-        stored_bytes = sum(archive.stored_bytes() for archive in by_folder.values())
-        console().print(f"{size(stored_bytes)} on disk in all")
-        for url, num in Counter(one.archived_in for one in found if one.archived_in).items():
-            console().print(f"{counted(num, 'milestone')} archived in {url}")
+    branches = selected_branches(directory, lineage)
+    archives = {one: open_lineage(one.folder, one.lineage) for one in branches}
+    found = [
+        msgspec.structs.replace(one, lineage=branch.name)
+        for branch, archive in archives.items()
+        for one in archive.steps()
+    ]
+    between = [
+        msgspec.structs.replace(one, lineage=branch.name)
+        for branch, archive in (archives.items() if with_replayable else ())
+        if any(one.name == branch.lineage and one.replay is None for one in archive.lineages())
+        for one in archive.replayable()
+    ]
+    damage = [text for archive in archives.values() for text in archive.damage]
+    for text in damage:
+        say(f"damaged: {text}")
+    if as_json:
+        print_json(
+            [*found, *({"kind": "replayable", **msgspec.to_builtins(one)} for one in between)]
+        )
+        return
+    if not found and not damage:
+        console().print("no checkpoint yet")
+        return
+    if not found:
+        console().print("no usable checkpoint")
+        raise typer.Exit(1)
+    print(terminal_safe(_table(found, with_lineage=len(branches) > 1)))
+    for one in between:
+        console().print(_describe_steps(one))
+    for branch in branches:
+        if branch.is_current and branch.name != MAIN_LINEAGE:
+            console().print(f"the run continues on the branch {branch.name}")
+    by_folder = {branch.folder: archive for branch, archive in archives.items()}
+    stored_bytes = sum(archive.stored_bytes() for archive in by_folder.values())
+    console().print(f"{size(stored_bytes)} on disk in all")
+    for url, num in Counter(one.archived_in for one in found if one.archived_in).items():
+        console().print(f"{counted(num, 'milestone')} archived in {url}")
 
 
 def _describe_steps(one: Replayable) -> str:

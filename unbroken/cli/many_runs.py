@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from msgspec.structs import asdict
-from rich.table import Table
+from msgspec.structs import asdict, replace
 
-from unbroken.cli import planning
-from unbroken.cli.output import console, print_json, say, styled
+from unbroken.cli.output import console, print_json, print_rows, say, styled, table_of
 from unbroken.cli.progress import showing_progress
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import SystemClock, unix_time
@@ -51,11 +49,7 @@ def fleet_of(
                 f"{flag} is for one run, but {directory} is a folder of runs. Give one, such as "
                 f"{next(iter(runs.values()))}"
             )
-    shared = Options(
-        price=options.price,
-        stall_after_s=options.stall_after_s,
-        max_points=POINTS_PER_RUN if with_metrics else 0,
-    )
+    shared = replace(options, max_points=POINTS_PER_RUN if with_metrics else 0)
     fleet = Fleet(directory, runs, shared, SystemClock())
     fleet.update()
     return fleet
@@ -133,19 +127,20 @@ def _print(overview: Overview, price: Money | None, most_nodes: int | None) -> N
             advice = " ".join(filter(None, (concern.text, concern.remedy, concern.command)))
             out.print(styled(run.name, _STYLES[concern.level], f": {advice}"))
     has_jobs = any(run.job for run in overview.runs)
-    table = Table(
-        "run", "state", *(["job"] if has_jobs else []), *tables.FIGURES, box=None, pad_edge=False
-    )
-    table.columns[0].overflow = "fold"
-    for run in overview.runs:
-        table.add_row(
+    header = ["run", "state", *["job"] * has_jobs, *tables.FIGURES]
+    rows = (
+        [
             run.name,
             styled(run.state, _STYLES[run.level]),
-            *([run.job] if has_jobs else []),
+            *[run.job] * has_jobs,
             *tables.figures(run),
-        )
+        ]
+        for run in overview.runs
+    )
+    table = table_of(header, rows, pad_edge=False)
+    table.columns[0].overflow = "fold"
     out.print("", table, sep="\n")
     if overview.totals.runs:
         out.print("", styled(tables.total_line(overview.totals, price), "bold"), sep="\n")
-        planning.print_rows(tables.cause_rows(overview.totals, price))
-        planning.print_rows(tables.node_rows(overview.totals, price, most_nodes))
+        print_rows(tables.cause_rows(overview.totals, price))
+        print_rows(tables.node_rows(overview.totals, price, most_nodes))

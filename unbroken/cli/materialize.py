@@ -11,8 +11,7 @@ from unbroken.cli.output import (
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
-    print_json,
+    print_result,
     say,
     styled,
 )
@@ -65,18 +64,14 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     The result is a milestone on a new branch; the run is not modified. Repeat the command to resume
     after an interruption.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.cluster.materialize import materialize
+    from unbroken.checkpoint.reference import chosen_lineage
+    from unbroken.cluster.materialize import materialize
 
-        directory, lineage = chosen_lineage(directory, lineage)
-        made = materialize(
-            directory, step, script or [], say, lineage=lineage, name=name, num_ranks=num_ranks
-        )
-        if as_json:
-            print_json(made)
-        else:
-            _print(made)
+    directory, lineage = chosen_lineage(directory, lineage)
+    made = materialize(
+        directory, step, script or [], say, lineage=lineage, name=name, num_ranks=num_ranks
+    )
+    print_result(made, _print, as_json)
     raise typer.Exit(made.exit_code)
 
 

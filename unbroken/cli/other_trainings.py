@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from typing import TYPE_CHECKING, NamedTuple
 
 from unbroken.core.launch.attachment import Attachment
@@ -69,16 +70,9 @@ def describe_other_trainings(reference: str) -> str:
 
 def last_training(directory: str) -> str:
     """Return the folder of the last training that the command attached to `directory` has begun."""
-    from unbroken.same_training.runs import MAX_GAP
-
-    directory_of = Attachment(directory=directory).directory_of
     own = _read_note(directory)
-    last = number = 1
-    while own is not None and (number := number + 1) <= last + MAX_GAP:
-        note = _read_note(directory_of(number))
-        if note is not None and (note.number == number or _is_same_command(own, note)):
-            last = number
-    return directory_of(last)
+    later = {} if own is None else _related_notes(_Place(directory, 1), own, limit=sys.maxsize)
+    return Attachment(directory=directory).directory_of(max(later, default=1))
 
 
 class _Place(NamedTuple):
@@ -94,15 +88,15 @@ class _Place(NamedTuple):
         return {number: directory_of(number) for number in numbers}
 
 
-def _related_notes(place: _Place, own: RunNote) -> dict[int, RunNote]:
+def _related_notes(place: _Place, own: RunNote, limit: int = MAX_NUMBER) -> dict[int, RunNote]:
     """Return the notes of the later runs that were attached to the same folder, by number."""
     from unbroken.same_training.runs import MAX_GAP
 
     notes: dict[int, RunNote] = {}
-    for number, directory in place.following().items():
+    for number in range(place.number + 1, place.number + limit):
         if number > max(notes, default=place.number) + MAX_GAP:
             break
-        note = _read_note(directory)
+        note = _read_note(Attachment(directory=place.attached).directory_of(number))
         if note is not None and (note.number == number or _is_same_command(own, note)):
             notes[number] = note
     return notes

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import codecs
+import functools
 import json
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 import typer
 from rich.console import Console
+from rich.table import Table
 from rich.text import Text
 
 from unbroken.cli.other_trainings import describe_other_trainings
@@ -38,6 +40,7 @@ def mention_other_trainings(context: typer.Context, reference: str | None) -> st
     return reference
 
 
+T = TypeVar("T")
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
 DirArgument = Annotated[
     str,
@@ -113,6 +116,35 @@ def styled(label: str, style: str, rest: str = "") -> Text:
     return Text.assemble((terminal_safe(label), style), terminal_safe(rest))
 
 
+def table_of(
+    header: Sequence[str], rows: Iterable[Sequence[str | Text]], *, pad_edge: bool = True
+) -> Table:
+    """Return a table without borders. An empty `header` is not shown."""
+    table = Table(*header, box=None, show_header=bool(header), pad_edge=pad_edge)
+    for row in rows:
+        table.add_row(*row)
+    return table
+
+
+def print_rows(rows: Sequence[Sequence[str]]) -> None:
+    """Print a table whose first row is the header, after an empty line.
+
+    Prints nothing if there is no other row.
+    """
+    if len(rows) > 1:
+        console().print("", table_of(rows[0], rows[1:], pad_edge=False))
+
+
+def print_result(result: T, print_text: Callable[[T], None], as_json: bool) -> None:
+    """Print a command's result as JSON, or else with `print_text`."""
+    (print_json if as_json else print_text)(result)
+
+
+def print_line_or_json(line: str, result: object, as_json: bool) -> None:
+    """Like `print_result`, for a result that one line describes."""
+    print_result(result, lambda _: console().print(line), as_json)
+
+
 def say(line: str) -> None:
     """Print a status line to standard error."""
     print(f"unbroken: {terminal_safe(line)}", file=sys.stderr, flush=True)
@@ -174,6 +206,17 @@ def errors_as_exit_codes(as_json: bool) -> Iterator[None]:
         raise typer.Exit(141) from None
     except OSError as error:
         raise _fail(error, 1, as_json) from error
+
+
+def with_exit_codes(command: Callable[..., None]) -> Callable[..., None]:
+    """Apply `errors_as_exit_codes` to a whole command. Every command is registered with this."""
+
+    @functools.wraps(command)
+    def reporting(**options: Any) -> None:
+        with errors_as_exit_codes(options.get("as_json", False)):
+            command(**options)
+
+    return reporting
 
 
 def fail(kind: str, text: str, code: int, *, as_json: bool) -> int:

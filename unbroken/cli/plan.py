@@ -9,7 +9,7 @@ import typer
 from msgspec.structs import asdict
 
 from unbroken.cli import planning
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
+from unbroken.cli.output import JsonOption, console, print_json, print_rows, styled
 from unbroken.cli.progress import showing_progress
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.readable.amounts import counted, size
@@ -51,35 +51,34 @@ def command(
     as_json: JsonOption = False,
 ) -> None:
     """Compare recovery strategies and recommend settings, or rank jobs."""
-    with errors_as_exit_codes(as_json):
-        from unbroken.planner.strategies import FORMULAS, make_plan
+    from unbroken.planner.strategies import FORMULAS, make_plan
 
-        given = planning.given_inputs(settings, gpus=gpus, params=params, days=days)
-        if jobs is not None:
-            _rank(
-                jobs,
-                node_risks,
-                planning.scenario_of(given, None, preset).nodes if given else None,
-                as_json,
-            )
-            return
-        if node_risks is not None:
-            raise ValueError("--node-risks assigns nodes to jobs: also pass --jobs FILE")
-        with showing_progress("Planning", as_json):
-            scenario = planning.scenario_of(given, run, preset)
-            plan = make_plan(scenario, planning.parsed("--price", price, to_money))
-        if as_json:
-            print_json(
-                asdict(plan)
-                | {"preset": preset.lower(), "inputs": scenario.inputs(), "formulas": FORMULAS}
-            )
-            return
-        _print_inputs(plan, scenario, preset)
-        _print_table(plan)
-        _print_advice(plan, scenario)
-        if explain:
-            planning.print_inputs(scenario)
-            console().print("", *FORMULAS, sep="\n")
+    given = planning.given_inputs(settings, gpus=gpus, params=params, days=days)
+    if jobs is not None:
+        _rank(
+            jobs,
+            node_risks,
+            planning.scenario_of(given, None, preset).nodes if given else None,
+            as_json,
+        )
+        return
+    if node_risks is not None:
+        raise ValueError("--node-risks assigns nodes to jobs: also pass --jobs FILE")
+    with showing_progress("Planning", as_json):
+        scenario = planning.scenario_of(given, run, preset)
+        plan = make_plan(scenario, planning.parsed("--price", price, to_money))
+    if as_json:
+        print_json(
+            asdict(plan)
+            | {"preset": preset.lower(), "inputs": scenario.inputs(), "formulas": FORMULAS}
+        )
+        return
+    _print_inputs(plan, scenario, preset)
+    _print_table(plan)
+    _print_advice(plan, scenario)
+    if explain:
+        planning.print_inputs(scenario)
+        console().print("", *FORMULAS, sep="\n")
 
 
 def _print_inputs(plan: Plan, scenario: Scenario, preset: str) -> None:
@@ -105,7 +104,7 @@ def _print_inputs(plan: Plan, scenario: Scenario, preset: str) -> None:
 
 def _print_table(plan: Plan) -> None:
     strategies, currency = plan.strategies, plan.price.currency
-    planning.print_rows(
+    print_rows(
         [
             ["", *(one.name for one in strategies)],
             ["ETTR", *(f"{one.ettr:.2%}" for one in strategies)],
@@ -220,5 +219,5 @@ def _rank(path: str, risks_path: str | None, capacity: int | None, as_json: bool
             else "now"
         )
         rows.append([str(one.rank), one.job, starts, one.reason])
-    planning.print_rows(rows)
+    print_rows(rows)
     console().print("", *(one.command for one in placements), sep="\n")

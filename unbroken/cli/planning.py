@@ -7,16 +7,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
-from rich.table import Table
 
-from unbroken.cli.output import console, mention_other_trainings
+from unbroken.cli.output import mention_other_trainings, print_rows
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.options.intervals import to_seconds
-from unbroken.planner.quantities import Money, to_money, to_number
+from unbroken.planner.quantities import to_money, to_number
 
 if TYPE_CHECKING:
     from unbroken.planner.scenario import Scenario
     from unbroken.store.repository import Repository
+    from unbroken.web.watcher import Options
 
 T = TypeVar("T")
 
@@ -98,28 +98,31 @@ def parsed(option: str, text: str, parse: Callable[[str], T]) -> T:
         raise ValueError(f"{option} {text[:80]!r}: {error}") from None
 
 
-def price_and_budget(price: str | None, budget: str | None) -> tuple[Money | None, Money | None]:
-    """Parse `--price` and `--budget`."""
+def watched(
+    directory: str, lineage: str, price: str | None, budget: str | None, total_steps: int | None
+) -> tuple[str, Options]:
+    """Return the run folder and a `Watcher`'s options, for `status`, `report` and `dashboard`.
+
+    The options have the branch's name, which the watcher looks up at each update.
+    """
+    from unbroken.checkpoint.reference import chosen_lineage, parse_place
+    from unbroken.reporting.budget import common_currency
+    from unbroken.web.watcher import Options
+
     if budget is not None and price is None:
         raise ValueError(
             "--budget needs the price of a GPU-hour: also pass --price, such as --price 2.50"
         )
     per_hour = None if price is None else parsed("--price", price, to_money)
     limit = None if budget is None else parsed("--budget", budget, to_money)
-    if per_hour is not None and limit is not None:
-        from unbroken.reporting.budget import common_currency
-
+    if per_hour is not None:
         common_currency(per_hour, limit)
-    return per_hour, limit
-
-
-def watched(directory: str, lineage: str) -> tuple[str, str]:
-    """Return the run folder and the branch's name. A `Watcher` looks that up at each update."""
-    from unbroken.checkpoint.reference import chosen_lineage, parse_place
-
     chosen_lineage(directory, lineage)  # it refuses a step, and two different names
     place = parse_place(directory)
-    return place.directory, lineage if place.lineage == MAIN_LINEAGE else place.lineage
+    name = lineage if place.lineage == MAIN_LINEAGE else place.lineage
+    return place.directory, Options(
+        lineage=name, price=per_hour, budget=limit, total_steps=total_steps
+    )
 
 
 def input_value(name: str, text: str) -> float:
@@ -176,18 +179,6 @@ def scenario_of(
     if "params" in given:
         measured.pop("state_bytes", None)
     return build_scenario(given, measured, preset)
-
-
-def print_rows(rows: Sequence[Sequence[str]]) -> None:
-    """Print a table whose first row is the header, after an empty line.
-
-    Prints nothing if there is no other row.
-    """
-    if len(rows) > 1:
-        table = Table(*rows[0], box=None, pad_edge=False)
-        for row in rows[1:]:
-            table.add_row(*row)
-        console().print("", table)
 
 
 def print_inputs(scenario: Scenario) -> None:

@@ -8,8 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
-from unbroken.cli.planning import print_rows
+from unbroken.cli.output import (
+    JsonOption,
+    console,
+    print_result,
+    print_rows,
+    say,
+    styled,
+)
 from unbroken.core.errors import CheckFailed
 from unbroken.core.ports import set_environment
 
@@ -29,7 +35,7 @@ def command(
 
     Start it on every node with the job's torchrun flags.
     """
-    with errors_as_exit_codes(as_json), tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory() as scratch:
         from unbroken.cluster import script_of, start
         from unbroken.health.files import read_json
         from unbroken.health.job.preflight import RESULT_VARIABLE, Preflight
@@ -45,7 +51,7 @@ def command(
         outcome, _ = start(arguments, say)
         if (result := read_json(path, Preflight)) is None:
             raise CheckFailed(f"the test did not finish: {outcome.reason}")
-        (print_json if as_json else _print)(result)
+        print_result(result, _print, as_json)
     raise typer.Exit(0 if result.passed else 1)
 
 

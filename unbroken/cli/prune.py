@@ -10,6 +10,7 @@ import typer
 from msgspec import Struct, structs
 from rich.table import Table
 
+from unbroken.cli.branches import selected_branches
 from unbroken.cli.disk_use import folder_bytes
 from unbroken.cli.output import (
     DirArgument,
@@ -17,8 +18,8 @@ from unbroken.cli.output import (
     JsonOption,
     LineagesOption,
     console,
-    errors_as_exit_codes,
     print_json,
+    print_line_or_json,
     say,
 )
 from unbroken.cli.progress import showing_progress
@@ -104,23 +105,22 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     Refused while a run or Store is writing. DIR may be a folder of runs, whose running jobs are
     skipped.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.reporting.run_folders import find_runs
+    from unbroken.checkpoint.reference import chosen_lineage
+    from unbroken.reporting.run_folders import find_runs
 
-        rules = _Rules(keep, keep_every, keep_hours, keep_best)
-        if orphans:
-            folder, lineage = chosen_lineage(directory, lineage or MAIN_LINEAGE)
-            if lineage != MAIN_LINEAGE or rules != _Rules():
-                raise ValueError(
-                    "--orphans takes no rules and no --lineage: it removes files that belong to "
-                    "no lineage"
-                )
-            _remove_orphans(folder, dry_run=dry_run, as_json=as_json)
-        elif lineage is None and os.path.isdir(directory) and (runs := find_runs(directory)):
-            _prune_runs(directory, runs, rules, dry_run=dry_run, as_json=as_json)
-        else:
-            _prune_run(directory, lineage, rules, dry_run=dry_run, as_json=as_json)
+    rules = _Rules(keep, keep_every, keep_hours, keep_best)
+    if orphans:
+        folder, lineage = chosen_lineage(directory, lineage or MAIN_LINEAGE)
+        if lineage != MAIN_LINEAGE or rules != _Rules():
+            raise ValueError(
+                "--orphans takes no rules and no --lineage: it removes files that belong to "
+                "no lineage"
+            )
+        _remove_orphans(folder, dry_run=dry_run, as_json=as_json)
+    elif lineage is None and os.path.isdir(directory) and (runs := find_runs(directory)):
+        _prune_runs(directory, runs, rules, dry_run=dry_run, as_json=as_json)
+    else:
+        _prune_run(directory, lineage, rules, dry_run=dry_run, as_json=as_json)
 
 
 def _prune_branches(
@@ -128,7 +128,6 @@ def _prune_branches(
 ) -> _Pruned:
     """Prune the selected branches. The first is the current one, whose errors are raised."""
     from unbroken.checkpoint.archive import open_lineage
-    from unbroken.cli.branches import selected_branches
 
     pruned = _Pruned()
     branches = sorted(selected_branches(directory, lineage), key=lambda one: not one.is_current)
@@ -211,14 +210,9 @@ def _remove_orphans(directory: str, *, dry_run: bool, as_json: bool) -> None:
 
     with showing_progress("Looking for orphans", as_json):
         gone = remove_orphans(directory, dry_run=dry_run)
-    if as_json:
-        print_json(gone)
-        return
     would = "would be freed" if dry_run else "freed"
-    console().print(
-        f"{size(gone.freed_bytes)} {would}: {gone.num_files} files that no lineage has written or "
-        "needs"
-    )
+    files = f"{gone.num_files} files that no lineage has written or needs"
+    print_line_or_json(f"{size(gone.freed_bytes)} {would}: {files}", gone, as_json)
 
 
 def _mention_orphans(directory: str) -> None:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.table import Table
 
+from unbroken.cli.branches import open_branch
 from unbroken.cli.output import (
     DirArgument,
     DryRunOption,
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
-    print_json,
+    print_result,
+    table_of,
 )
 from unbroken.cli.progress import showing_progress
 from unbroken.core.journal.records import MAIN_LINEAGE
@@ -52,39 +52,29 @@ def command(  # noqa: PLR0917  (typer reads the signature)
 
     Refused while a run or Store is writing.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open_lineage as open_run
-        from unbroken.checkpoint.reference import chosen_lineage
-
-        directory, lineage = chosen_lineage(directory, lineage)
-        with showing_progress("Quantising", as_json):
-            made = open_run(directory, lineage).quantise(
-                weights=weights,
-                moments=moments,
-                keep_exact=keep_exact,
-                milestones=milestones,
-                dry_run=dry_run,
-            )
-        if as_json:
-            print_json(made)
-        else:
-            _print(made)
+    with showing_progress("Quantising", as_json):
+        made = open_branch(directory, lineage).quantise(
+            weights=weights,
+            moments=moments,
+            keep_exact=keep_exact,
+            milestones=milestones,
+            dry_run=dry_run,
+        )
+    print_result(made, _print, as_json)
 
 
 def _print(made: Quantisation) -> None:
     from unbroken.store.commits.quantise import in_words
 
-    table = Table("step", "generation", "size", "", "", box=None)
     fate = "would be quantised" if made.dry_run else "quantised"
+    changed = [(one, fate, in_words(one.loss) if one.loss else "") for one in made.quantised]
+    unchanged = [(one, "unchanged", "; ".join(one.reasons)) for one in made.stays]
     rows = [
-        (one.step, one, fate, "" if one.loss is None else in_words(one.loss))
-        for one in made.quantised
+        (str(one.step), str(one.generation), size(one.size_bytes), what, why)
+        for one, what, why in (*changed, *unchanged)
     ]
-    # These entries have another type, but the same fields for the table.
-    rows += [(one.step, one, "unchanged", "; ".join(one.reasons)) for one in made.stays]  # type: ignore[misc]
-    for step, one, what, why in sorted(rows, key=lambda row: row[0]):
-        table.add_row(str(step), str(one.generation), size(one.size_bytes), what, why)
-    console().print(table)
+    rows.sort(key=lambda row: int(row[0]))
+    console().print(table_of(("step", "generation", "size", "", ""), rows))
     if made.quantised and not made.dry_run:
         console().print(
             f"weights {made.weights}, moments {made.moments}: {size(made.freed_bytes)} freed"

@@ -12,7 +12,6 @@ from unbroken.cli.output import (
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
     print_json,
     styled,
 )
@@ -40,36 +39,35 @@ def command(
 
     Packs and manifests are verified before they replace anything. Exits with 1 if damage remains.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.checkpoint.sites import repair_place
+    from unbroken.checkpoint.reference import chosen_lineage
+    from unbroken.checkpoint.sites import repair_place
 
-        directory, lineage = chosen_lineage(directory, lineage)
-        with showing_progress("Repairing", as_json):
-            report = repair_place(directory, source, lineage, dry_run=dry_run)
-        if as_json:
-            print_json(report)
-        else:
-            done = "would be repaired" if dry_run else "repaired"
-            for fault in report.faults:
-                verdict = (
-                    styled("cannot be repaired", "red", f": {fault.why}")
-                    if fault.why
-                    else styled(done, "green")
-                )
-                console().print(f"{fault.path}: {fault.reason}:", verdict)
-            named = {fault.path for fault in report.faults}
-            for path, reason in report.bad:
-                if path not in named:
-                    console().print(f"{path}: {reason}:", styled("cannot be repaired", "red"))
-            verdict = styled("all good", "green") if report.ok else styled("damaged", "red")
-            console().print(
-                verdict
-                + f": {len(report.faults)} objects were bad, {size(report.written_bytes)} written"
+    directory, lineage = chosen_lineage(directory, lineage)
+    with showing_progress("Repairing", as_json):
+        report = repair_place(directory, source, lineage, dry_run=dry_run)
+    if as_json:
+        print_json(report)
+    else:
+        done = "would be repaired" if dry_run else "repaired"
+        for fault in report.faults:
+            verdict = (
+                styled("cannot be repaired", "red", f": {fault.why}")
+                if fault.why
+                else styled(done, "green")
             )
-            if report.left_out:
-                console().print(
-                    f"Not checked: the archived {report.left_out}. `unbroken verify` reads them, "
-                    "and `unbroken repair` with the archive's URL repairs them from another copy."
-                )
+            console().print(f"{fault.path}: {fault.reason}:", verdict)
+        named = {fault.path for fault in report.faults}
+        for path, reason in report.bad:
+            if path not in named:
+                console().print(f"{path}: {reason}:", styled("cannot be repaired", "red"))
+        verdict = styled("all good", "green") if report.ok else styled("damaged", "red")
+        console().print(
+            verdict
+            + f": {len(report.faults)} objects were bad, {size(report.written_bytes)} written"
+        )
+        if report.left_out:
+            console().print(
+                f"Not checked: the archived {report.left_out}. `unbroken verify` reads them, "
+                "and `unbroken repair` with the archive's URL repairs them from another copy."
+            )
     raise typer.Exit(0 if report.ok else 1)

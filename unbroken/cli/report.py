@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from unbroken.cli import planning
 from unbroken.cli.output import (
@@ -14,8 +14,8 @@ from unbroken.cli.output import (
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
     print_json,
+    print_rows,
     say,
     styled,
 )
@@ -46,41 +46,33 @@ def command(
 
     DIR is a run folder, a folder of runs, or the --log-dir of a script that only uses the launcher.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.cli import many_runs
-        from unbroken.cli.run_state import state_keys
-        from unbroken.reporting.run_folders import find_runs
-        from unbroken.web.reports import report_page
-        from unbroken.web.series import MAX_POINTS
-        from unbroken.web.watcher import Options, Watcher
+    from unbroken.cli import many_runs
+    from unbroken.cli.run_state import state_keys
+    from unbroken.reporting.run_folders import find_runs
+    from unbroken.web.reports import report_page
+    from unbroken.web.watcher import Watcher
 
-        per_hour, limit = planning.price_and_budget(price, budget)
-        folder, lineage = planning.watched(directory, lineage)
-        options = Options(
-            lineage=lineage,
-            price=per_hour,
-            budget=limit,
-            total_steps=total_steps,
-            max_points=0 if html is None else MAX_POINTS,
-        )
-        if runs := find_runs(folder):
-            many_runs.report(many_runs.fleet_of(folder, runs, options), html, as_json=as_json)
-            return
-        with showing_progress("Reading the journal", as_json):
-            view = Watcher(folder, options, SystemClock()).update()
-        status, history = view.status, view.history
-        if status is None or not (history or view.launches):
-            problem = f"{folder}: No training is recorded here yet."
-            raise NoCheckpoint(" ".join([problem, *view.unreadable_journals]))
-        if html is not None:
-            html.write_text(report_page(view), encoding="utf-8")
-            say(f"wrote {html}")
-        if as_json:
-            keys = asdict(history.ledger) | {"cost": history.cost} if history else {}
-            keys.pop("timeline", None)
-            print_json(keys | state_keys(view, status))
-        else:
-            _print(view, status)
+    folder, options = planning.watched(directory, lineage, price, budget, total_steps)
+    if html is None:
+        options = replace(options, max_points=0)
+    if runs := find_runs(folder):
+        many_runs.report(many_runs.fleet_of(folder, runs, options), html, as_json=as_json)
+        return
+    with showing_progress("Reading the journal", as_json):
+        view = Watcher(folder, options, SystemClock()).update()
+    status, history = view.status, view.history
+    if status is None or not (history or view.launches):
+        problem = f"{folder}: No training is recorded here yet."
+        raise NoCheckpoint(" ".join([problem, *view.unreadable_journals]))
+    if html is not None:
+        html.write_text(report_page(view), encoding="utf-8")
+        say(f"wrote {html}")
+    if as_json:
+        keys = asdict(history.ledger) | {"cost": history.cost} if history else {}
+        keys.pop("timeline", None)
+        print_json(keys | state_keys(view, status))
+    else:
+        _print(view, status)
 
 
 def _print(view: View, status: Status) -> None:
@@ -90,7 +82,7 @@ def _print(view: View, status: Status) -> None:
     out, history = console(), view.history
     if history is None:
         print_state(view, status)
-        planning.print_rows(summaries.incident_rows(None, None, view.launches))
+        print_rows(summaries.incident_rows(None, None, view.launches))
         return
     ledger, cost = history.ledger, history.cost
     out.print(styled(ledger.summary(), "bold"))
@@ -99,8 +91,8 @@ def _print(view: View, status: Status) -> None:
     print_state(view, status, omitted=("corruption",))  # the notes describe that
     if not (status.finished or status.may_be_finished):
         out.print("The run is unfinished. An interruption is counted once it has resumed from it.")
-    planning.print_rows(summaries.cause_rows(ledger, cost))
-    planning.print_rows(summaries.incident_rows(ledger, cost, view.launches))
+    print_rows(summaries.cause_rows(ledger, cost))
+    print_rows(summaries.incident_rows(ledger, cost, view.launches))
     # The state above has the lines of a launch that has failed.
     last = next((one for one in reversed(ledger.incidents) if one.output), None)
     if last is not None and status.phase != "failed":

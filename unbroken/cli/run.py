@@ -135,14 +135,14 @@ def _summary(outcome: Outcome) -> str:
             return f"{restarts}; see `unbroken report {quote(str(outcome.log_dir))}`"
         return f"{restarts}; pass --log-dir DIR to see the lost time with `unbroken report DIR`"
     failed_runs = {failure.run.rpartition("@")[0] for failure in outcome.failures if failure.run}
-    if earlier := sorted(failed_runs - {outcome.directory}):  # the last one's ledger lacks them
-        return f"{restarts}; see `unbroken report {quote(str(earlier[0]))}`"
-    if not outcome.end_signal and not outcome.exit_code:
+    earlier = sorted(failed_runs - {outcome.directory})  # the last one's ledger lacks them
+    see = f"see `unbroken report {quote(earlier[0] if earlier else outcome.directory)}`"
+    if not (earlier or outcome.end_signal or outcome.exit_code):
         with (
             contextlib.suppress(UnbrokenError, OSError, ValueError),
             opened(outcome.directory) as repository,
         ):
             ledger = read_ledger(repository, since_s=unix_time(SystemClock()) - outcome.seconds)
             if ledger.incidents:  # it lacks a failure before the run was opened
-                return f"{ledger.summary()}; see `unbroken report {quote(str(outcome.directory))}`"
-    return f"{restarts}; see `unbroken report {quote(str(outcome.directory))}`"
+                return f"{ledger.summary()}; {see}"
+    return f"{restarts}; {see}"

@@ -14,8 +14,8 @@ from unbroken.cli.output import (
     LineageOption,
     StepOption,
     console,
-    errors_as_exit_codes,
     print_json,
+    table_of,
 )
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.journal.records import MAIN_LINEAGE
@@ -52,22 +52,21 @@ def command(
 
     Shows the newest checkpoint, unless DIR@STEP or --step selects another.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open_lineage as open_run
-        from unbroken.checkpoint.reference import chosen
+    from unbroken.checkpoint.archive import open_lineage as open_run
+    from unbroken.checkpoint.reference import chosen
 
-        place = chosen(directory, lineage, step)
-        archive = open_run(place.directory, place.lineage)
-        if clock and (variables or place.step is not None):
-            raise ValueError(
-                "--clock shows the run as it is now: give it without a step and without --variables"
-            )
-        if clock:
-            _show_clock(place, as_json)
-        elif variables:
-            _show_variables(archive, place.step, as_json)
-        else:
-            _show_overview(archive, place, as_json)
+    place = chosen(directory, lineage, step)
+    archive = open_run(place.directory, place.lineage)
+    if clock and (variables or place.step is not None):
+        raise ValueError(
+            "--clock shows the run as it is now: give it without a step and without --variables"
+        )
+    if clock:
+        _show_clock(place, as_json)
+    elif variables:
+        _show_variables(archive, place.step, as_json)
+    else:
+        _show_overview(archive, place, as_json)
 
 
 def _show_clock(place: CheckpointReference, as_json: bool) -> None:
@@ -79,11 +78,12 @@ def _show_clock(place: CheckpointReference, as_json: bool) -> None:
     if as_json:
         print_json(clocks)
         return
-    table = Table("", "", "generation", "step", box=None)
-    for name, clock in clocks.items():
-        for entry in clock:
-            table.add_row(name, entry.ranks, str(entry.generation), str(entry.step))
-    console().print(table)
+    rows = (
+        (name, entry.ranks, str(entry.generation), str(entry.step))
+        for name, clock in clocks.items()
+        for entry in clock
+    )
+    console().print(table_of(("", "", "generation", "step"), rows))
 
 
 def _show_variables(archive: Archive, step: int | None, as_json: bool) -> None:
@@ -91,20 +91,17 @@ def _show_variables(archive: Archive, step: int | None, as_json: bool) -> None:
     if as_json:
         print_json({"num_variables": len(found), "variables": found})
         return
-    table = Table("name", "layer", "kind", "role", "scope", "size", "hash", "captured", box=None)
-    for one in found:
-        row = (
-            one["name"],
-            one["layer"],
-            one["kind"],
-            one["role"],
-            one["scope"],
+    header = ("name", "layer", "kind", "role", "scope", "size", "hash", "captured")
+    rows = (
+        (
+            *(one[key] for key in header[:5]),
             size(one["size_bytes"]) if one["derived_from"] is None else f"of {one['derived_from']}",
             one["hash"][:16],
             one["captured"],
         )
-        table.add_row(*row)
-    console().print(table)
+        for one in found
+    )
+    console().print(table_of(header, rows))
     console().print(f"{len(found)} variables")
 
 

@@ -11,7 +11,7 @@ import typer
 from msgspec.structs import asdict
 
 from unbroken.cli import planning
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.output import JsonOption, console, print_json, print_rows, say, styled
 from unbroken.cli.progress import showing_progress
 from unbroken.planner.formulas import DAY_S
 from unbroken.planner.quantities import duration
@@ -68,64 +68,59 @@ def command(
     as_json: JsonOption = False,
 ) -> None:
     """Simulate a job under failures and estimate its effective training time."""
-    with errors_as_exit_codes(as_json):
-        from unbroken.planner.faults import summarize
-        from unbroken.planner.sanity import input_warnings
-        from unbroken.planner.simulator import simulate
-        from unbroken.planner.traces import read_trace
+    from unbroken.planner.faults import summarize
+    from unbroken.planner.sanity import input_warnings
+    from unbroken.planner.simulator import simulate
+    from unbroken.planner.traces import read_trace
 
-        if html is not None and sweep is None:
-            raise ValueError(
-                "--html plots a sweep: also pass one, such as --sweep gpus=1024,16384,131072"
+    if html is not None and sweep is None:
+        raise ValueError(
+            "--html plots a sweep: also pass one, such as --sweep gpus=1024,16384,131072"
+        )
+    given = planning.given_inputs(settings, gpus=gpus, params=params, days=days, spares=spares)
+    recorded = None
+    summary = None
+    traced = {}
+    if trace is not None:
+        recorded = read_trace(trace, trace_nodes)
+        summary = summarize(recorded)
+        size = recorded.nodes * given.get("gpus_per_node", 8)
+        traced = {
+            "gpus": size,
+            "days": recorded.span_s / DAY_S,
+            "failure_rate": summary.rate_per_1000_node_days,
+        }
+        if trace_nodes is None:
+            say(
+                f"assuming that the traced cluster has {recorded.nodes:,} nodes; pass "
+                "--trace-nodes if it has more"
             )
-        given = planning.given_inputs(settings, gpus=gpus, params=params, days=days, spares=spares)
-        recorded = None
-        summary = None
-        traced = {}
-        if trace is not None:
-            recorded = read_trace(trace, trace_nodes)
-            summary = summarize(recorded)
-            size = recorded.nodes * given.get("gpus_per_node", 8)
-            traced = {
-                "gpus": size,
-                "days": recorded.span_s / DAY_S,
-                "failure_rate": summary.rate_per_1000_node_days,
-            }
-            if trace_nodes is None:
-                say(
-                    f"assuming that the traced cluster has {recorded.nodes:,} nodes; pass "
-                    "--trace-nodes if it has more"
-                )
-            _say_what_is_left_out(summary, recorded.warnings)
-        run_one = partial(simulate, seed=seed, replications=replications, trace=recorded)
-        if sweep is not None:
-            name, values = _sweep_values(sweep)
-            scenarios = {
-                text: planning.scenario_of(given | {name: value}, run, preset, traced)
-                for text, value in values.items()
-            }
-            _sweep(
-                name, scenarios, policy, run_one, html=html or Path("sweep.html"), as_json=as_json
-            )
-            return
-        scenario = planning.scenario_of(given, run, preset, traced)
-        for warning in input_warnings(scenario):
-            say(f"WARNING: {warning}")
-        _say_what_is_simulated(scenario, replications, recorded)
-        with showing_progress("Simulating", as_json):
-            result = run_one(scenario, (policy or "barrier").lower())
-        if as_json:
-            print_json(
-                asdict(result)
-                | {"trace": summary}
-                | ({"inputs": scenario.inputs()} if explain else {})
-            )
-            return
-        if summary is not None:
-            _print_trace(summary)
-        _print_result(result)
-        if explain:
-            planning.print_inputs(scenario)
+        _say_what_is_left_out(summary, recorded.warnings)
+    run_one = partial(simulate, seed=seed, replications=replications, trace=recorded)
+    if sweep is not None:
+        name, values = _sweep_values(sweep)
+        scenarios = {
+            text: planning.scenario_of(given | {name: value}, run, preset, traced)
+            for text, value in values.items()
+        }
+        _sweep(name, scenarios, policy, run_one, html=html or Path("sweep.html"), as_json=as_json)
+        return
+    scenario = planning.scenario_of(given, run, preset, traced)
+    for warning in input_warnings(scenario):
+        say(f"WARNING: {warning}")
+    _say_what_is_simulated(scenario, replications, recorded)
+    with showing_progress("Simulating", as_json):
+        result = run_one(scenario, (policy or "barrier").lower())
+    if as_json:
+        print_json(
+            asdict(result) | {"trace": summary} | ({"inputs": scenario.inputs()} if explain else {})
+        )
+        return
+    if summary is not None:
+        _print_trace(summary)
+    _print_result(result)
+    if explain:
+        planning.print_inputs(scenario)
 
 
 def _sweep_values(sweep: str) -> tuple[str, dict[str, float]]:
@@ -173,7 +168,7 @@ def _sweep(
         )
     else:
         console().print("Simulated effective training time (ETTR)")
-        planning.print_rows(sweep_rows(name, list(scenarios), results))
+        print_rows(sweep_rows(name, list(scenarios), results))
     say(f"wrote {html}")
 
 
@@ -233,4 +228,4 @@ def _print_result(result: Simulation) -> None:
         for cause, seconds in lost
         if seconds
     ]
-    planning.print_rows([("lost to", "time", "share"), *rows])
+    print_rows([("lost to", "time", "share"), *rows])

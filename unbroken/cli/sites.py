@@ -14,9 +14,9 @@ from unbroken.cli.output import (
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
     mention_other_trainings,
     print_json,
+    print_line_or_json,
     seconds,
 )
 from unbroken.cli.progress import showing_progress
@@ -86,37 +86,31 @@ def replicate(
     Copies the newest checkpoint and all milestones while the run trains. Exits with 4 once DST has
     been promoted.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.checkpoint.sites import open_replica, site_at
-        from unbroken.store.tiers.choose import named, overlap
+    from unbroken.checkpoint.reference import chosen_lineage
+    from unbroken.checkpoint.sites import open_replica, site_at
+    from unbroken.store.tiers.choose import named, overlap
 
-        interval_s = seconds("--interval", interval, at_most_h=1)
-        timeout_s = seconds("--timeout", timeout, at_most_h=1)
-        if spool is not None and not os.path.isdir(spool):
-            raise ValueError(f"--spool {spool} is not a directory. Create it first.")
-        source, lineage = chosen_lineage(source, lineage)
-        if src_profile == dst_profile and overlap(named(source), named(destination)):
-            raise ValueError(
-                f"SRC {source} and DST {destination} overlap. Choose separate locations."
-            )
-        sites = (
-            site_at(source, src_profile, timeout_s),
-            site_at(destination, dst_profile, timeout_s),
-        )
-        replica = open_replica(*sites, lineage, keep=keep, keep_as=keep_as, spool=spool)
-        previous = None
-        with showing_progress("Copying", as_json) as display:
-            lags = replica.follow(interval_s) if watch else [replica.sync()]
-            for lag in lags:
-                progress.begin("Waiting for the next checkpoint")
-                if lag != previous:
-                    with display.hidden():
-                        if as_json:
-                            print_json(lag)
-                        else:
-                            console().print(_describe(lag))
-                previous = lag
+    interval_s = seconds("--interval", interval, at_most_h=1)
+    timeout_s = seconds("--timeout", timeout, at_most_h=1)
+    if spool is not None and not os.path.isdir(spool):
+        raise ValueError(f"--spool {spool} is not a directory. Create it first.")
+    source, lineage = chosen_lineage(source, lineage)
+    if src_profile == dst_profile and overlap(named(source), named(destination)):
+        raise ValueError(f"SRC {source} and DST {destination} overlap. Choose separate locations.")
+    sites = (
+        site_at(source, src_profile, timeout_s),
+        site_at(destination, dst_profile, timeout_s),
+    )
+    replica = open_replica(*sites, lineage, keep=keep, keep_as=keep_as, spool=spool)
+    previous = None
+    with showing_progress("Copying", as_json) as display:
+        lags = replica.follow(interval_s) if watch else [replica.sync()]
+        for lag in lags:
+            progress.begin("Waiting for the next checkpoint")
+            if lag != previous:
+                with display.hidden():
+                    print_line_or_json(_describe(lag), lag, as_json)
+            previous = lag
 
 
 def failover(
@@ -130,23 +124,22 @@ def failover(
 
     The old site need not be reachable. Afterwards, start the training script on the copy.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.checkpoint.sites import fail_over, site_at
+    from unbroken.checkpoint.reference import chosen_lineage
+    from unbroken.checkpoint.sites import fail_over, site_at
 
-        directory, lineage = chosen_lineage(directory, lineage)
-        with showing_progress("Promoting the copy", as_json):
-            promotion = fail_over(site_at(directory, profile), lineage)
-        if as_json:
-            print_json(promotion)
-        else:
-            saved = f" (saved {promotion.time})" if promotion.time else ""
-            console().print(
-                f"Promoted {directory} at step {promotion.step}{saved}. The old site can no "
-                "longer commit to it."
-            )
-            if promotion.left_out:
-                console().print(f"It lacks the archived {promotion.left_out}.")
+    directory, lineage = chosen_lineage(directory, lineage)
+    with showing_progress("Promoting the copy", as_json):
+        promotion = fail_over(site_at(directory, profile), lineage)
+    if as_json:
+        print_json(promotion)
+    else:
+        saved = f" (saved {promotion.time})" if promotion.time else ""
+        console().print(
+            f"Promoted {directory} at step {promotion.step}{saved}. The old site can no "
+            "longer commit to it."
+        )
+        if promotion.left_out:
+            console().print(f"It lacks the archived {promotion.left_out}.")
 
 
 def _describe(lag: Lag) -> str:

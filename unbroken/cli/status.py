@@ -15,13 +15,14 @@ import typer
 from msgspec.structs import asdict, replace
 
 from unbroken.cli import planning
+from unbroken.cli.other_trainings import last_training
 from unbroken.cli.output import (
     DirArgument,
     JsonOption,
     LineageOption,
     console,
-    errors_as_exit_codes,
     print_json,
+    print_rows,
     say,
     styled,
 )
@@ -63,52 +64,49 @@ def command(
 
     For a folder of runs, list them with those that need action first.
     """
-    with errors_as_exit_codes(as_json):
-        from unbroken.reporting.run_folders import find_runs
-        from unbroken.store.logs.lease import RENEW_S
-        from unbroken.web.watcher import Options, Watcher
+    from unbroken.reporting.run_folders import find_runs
+    from unbroken.store.logs.lease import RENEW_S
+    from unbroken.web.watcher import Watcher
 
-        folder, lineage = planning.watched(directory, lineage)
-        per_hour, limit = planning.price_and_budget(price, budget)
-        options = Options(
-            lineage=lineage, price=per_hour, budget=limit, total_steps=total_steps, max_points=0
-        )
-        with contextlib.suppress(KeyboardInterrupt):
-            if runs := find_runs(folder):
-                from unbroken.cli import many_runs
+    folder, options = planning.watched(directory, lineage, price, budget, total_steps)
+    options = replace(options, max_points=0)
+    with contextlib.suppress(KeyboardInterrupt):
+        if runs := find_runs(folder):
+            from unbroken.cli import many_runs
 
-                fleet = many_runs.fleet_of(folder, runs, options)
-                many_runs.status(fleet, watch=watch, as_json=as_json)
-                return
-            clock = SystemClock()
+            fleet = many_runs.fleet_of(folder, runs, options)
+            many_runs.status(fleet, watch=watch, as_json=as_json)
+            return
+        clock = SystemClock()
 
-            @functools.cache
-            def watcher_of(directory: str) -> Watcher:
-                return Watcher(directory, options, clock)
+        @functools.cache
+        def watcher_of(directory: str) -> Watcher:
+            return Watcher(directory, options, clock)
 
-            def update(directory: str) -> Watcher:
-                watcher = watcher_of(directory)
-                watcher.update(with_history=per_hour is not None)
-                if per_hour is None and watcher.needs_history():
-                    watcher.update()
-                return watcher
+        def update(directory: str) -> Watcher:
+            watcher = watcher_of(directory)
+            watcher.update(with_history=price is not None)
+            if price is None and watcher.needs_history():
+                watcher.update()
+            return watcher
 
-            first = update(folder)
-            _warn_of_copy(first.repository)
-            while True:
-                later = _later_training(folder, first, update) if lineage == MAIN_LINEAGE else None
-                _show(later or first, _status_of(first).spending, clear=watch, as_json=as_json)
-                if not watch:
-                    break
-                clock.sleep(RENEW_S)
-                update(folder)
+        first = update(folder)
+        _warn_of_copy(first.repository)
+        while True:
+            later = (
+                _later_training(folder, first, update) if options.lineage == MAIN_LINEAGE else None
+            )
+            _show(later or first, _status_of(first).spending, clear=watch, as_json=as_json)
+            if not watch:
+                break
+            clock.sleep(RENEW_S)
+            update(folder)
 
 
 def _later_training(
     folder: str, first: Watcher, update: Callable[[str], Watcher]
 ) -> Watcher | None:
     """Return the command's last training, if the one in `folder` has finished and that has not."""
-    from unbroken.cli.other_trainings import last_training
     from unbroken.store.tiers.choose import is_object
 
     may_have_more = is_object(folder) or os.path.isdir(f"{folder.rstrip('/')}-2")
@@ -223,7 +221,7 @@ def _print_progress(status: Status) -> None:
         )
     if "disk" not in status.tiers:
         rows.append(["disk", "none yet", f"{status.step:,}"])
-    planning.print_rows(rows)
+    print_rows(rows)
     if status.wear is not None:
         out.print(f"Checkpoints write {status.wear}.")
 
@@ -269,7 +267,7 @@ def _print_health(health: JobHealth, num_nodes: int, now_s: float) -> None:
             [verdict.node, verdict.state + left, finding.device, finding.reason]
             for finding in verdict.reasons[:3]
         ]
-    planning.print_rows(
+    print_rows(
         rows
         + [["unknown", fault.severity, fault.device, fault.reason] for fault in health.link_faults]
     )

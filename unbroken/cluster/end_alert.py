@@ -10,7 +10,7 @@ import os
 
 from unbroken.cluster.outcome import Outcome
 from unbroken.core.launch.trial import trial_in_force
-from unbroken.core.options.settings import find_file, gather, read_file
+from unbroken.core.options.settings import in_force
 from unbroken.core.ports import SystemClock, environment
 from unbroken.health.alerts.delivery import Destination
 from unbroken.health.alerts.job_events import event_alert, restarts_text
@@ -65,7 +65,7 @@ class EndAlert:
 
 def options_in_force() -> HealthOptions | None:
     """Read the monitor's options from the environment and unbroken.toml."""
-    return health_options(gather(LAUNCH, {}, read_file(find_file())))
+    return health_options(in_force(LAUNCH))
 
 
 def describe_end(outcome: Outcome, elapsed_s: float) -> tuple[str, str] | None:

@@ -15,7 +15,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from unbroken.cluster.device_check import check_own_device
 from unbroken.core.host.hosts import node_name
-from unbroken.core.options.settings import find_file, gather, read_file
+from unbroken.core.options.settings import in_force
 from unbroken.core.ports import environment
 from unbroken.core.protocol.many_keys import get_many
 from unbroken.health.files import write_json
@@ -72,7 +72,7 @@ def main() -> None:
         int(environment(name)) for name in ("LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE")
     )
     node = node_name(
-        gather(LAUNCH, {}, read_file(find_file()))["health_node"].value,
+        in_force(LAUNCH)["health_node"].value,
         environment("MASTER_ADDR"),
         index,
         num_nodes,

@@ -45,6 +45,7 @@ from unbroken.core.options.settings import (
     choice,
     find_file,
     gather,
+    in_force,
     number,
     one_of,
     option,
@@ -561,7 +562,7 @@ def configure(
         for name, value in (("lose_at_most", lose_at_most), ("resume", resume))
         if value is not None
     }
-    found = gather(RUN, explicit | dict(options), read_file(find_file()))
+    found = in_force(RUN, explicit | dict(options))
     values = (
         {name: one.value for name, one in found.items()}
         | _of_replay(replay_in_force())

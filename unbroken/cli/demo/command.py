@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.output import JsonOption, console, print_json, say, styled
 from unbroken.cli.progress import Display, showing_progress
 from unbroken.core.errors import MissingExtra
 from unbroken.core.interpreter.floors import require_torch
@@ -40,30 +40,29 @@ def command(
     """Attach to a small GPT's script, train through seven kinds of fault, and certify that the
     result has the plain command's bits.
     """
-    with errors_as_exit_codes(as_json):
-        if find_spec("torch") is None:  # only the demo's child processes import it
-            raise MissingExtra("torch", "torch")
-        require_torch()
-        from unbroken.cli.demo.main import DemoResult, run_demo
-        from unbroken.cli.demo.policies import PolicyDemoResult, run_policy_demo
-        from unbroken.core.options.policy_options import POLICIES
+    if find_spec("torch") is None:  # only the demo's child processes import it
+        raise MissingExtra("torch", "torch")
+    require_torch()
+    from unbroken.cli.demo.main import DemoResult, run_demo
+    from unbroken.cli.demo.policies import PolicyDemoResult, run_policy_demo
+    from unbroken.core.options.policy_options import POLICIES
 
-        if (name := policy.lower()) not in POLICIES:
-            raise ValueError(f"--policy {policy!r}: choose one of {', '.join(POLICIES)}")
+    if (name := policy.lower()) not in POLICIES:
+        raise ValueError(f"--policy {policy!r}: choose one of {', '.join(POLICIES)}")
 
-        def run(tell: Callable[[Told], None]) -> DemoResult | PolicyDemoResult:
-            return (
-                run_demo(directory, seed, ranks, tell)
-                if name == "barrier"
-                else run_policy_demo(directory, seed, ranks, name, tell)
-            )
+    def run(tell: Callable[[Told], None]) -> DemoResult | PolicyDemoResult:
+        return (
+            run_demo(directory, seed, ranks, tell)
+            if name == "barrier"
+            else run_policy_demo(directory, seed, ranks, name, tell)
+        )
 
-        if as_json:
-            result = run(_say)
-            print_json(result)
-        else:
-            with showing_progress("Starting", as_json) as display:
-                result = run(lambda told: _show(told, display))
+    if as_json:
+        result = run(_say)
+        print_json(result)
+    else:
+        with showing_progress("Starting", as_json) as display:
+            result = run(lambda told: _show(told, display))
     raise typer.Exit(0 if result.certified else 1)
 
 

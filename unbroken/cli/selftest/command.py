@@ -7,8 +7,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
-from unbroken.cli.planning import print_rows
+from unbroken.cli.output import (
+    JsonOption,
+    console,
+    print_result,
+    print_rows,
+    say,
+    styled,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.errors import MissingExtra
 from unbroken.core.interpreter.floors import require_torch
@@ -66,24 +72,23 @@ def command(
 
     Exits with 1 unless their bits are equal. The job bf16 may differ by rounding.
     """
-    with errors_as_exit_codes(as_json):
-        if find_spec("torch") is None:
-            raise MissingExtra("torch", "torch")
-        require_torch()
-        with showing_progress("Starting", as_json):
-            from unbroken.cli.selftest.main import run_selftest
+    if find_spec("torch") is None:
+        raise MissingExtra("torch", "torch")
+    require_torch()
+    with showing_progress("Starting", as_json):
+        from unbroken.cli.selftest.main import run_selftest
 
-            result = run_selftest(
-                device,
-                jobs or (),
-                say,
-                ranks=ranks,
-                steps=steps,
-                is_small=small,
-                scratch=scratch,
-                fill=fill,
-            )
-    (print_json if as_json else _print)(result)
+        result = run_selftest(
+            device,
+            jobs or (),
+            say,
+            ranks=ranks,
+            steps=steps,
+            is_small=small,
+            scratch=scratch,
+            fill=fill,
+        )
+    print_result(result, _print, as_json)
     raise typer.Exit(0 if result.passed else 1)
 
 

@@ -42,7 +42,7 @@ from unbroken.core.options.settings import (
     Found,
     early_option,
     find_file,
-    gather,
+    in_force,
     read_file,
     section_of,
 )
@@ -452,7 +452,7 @@ def _is_command(args: Namespace) -> bool:
 
 def _wanted_settings(args: Namespace, **overrides: str) -> dict[str, Found]:
     given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
-    return gather(LAUNCH, given | overrides, read_file(find_file()))
+    return in_force(LAUNCH, given | overrides)
 
 
 def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:

@@ -15,6 +15,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
+from pathlib import Path
 from typing import Any
 
 from unbroken.compat.python import parse_toml
@@ -186,24 +187,14 @@ def find_file() -> str | None:
     if named:
         return os.path.abspath(named)
     try:
-        folder = os.getcwd()
+        folder = Path.cwd()
     except FileNotFoundError:  # it has been removed
         return None
-    parents = [folder]
-    while os.path.dirname(parents[-1]) != parents[-1]:
-        parents.append(os.path.dirname(parents[-1]))
+    parents = [folder, *folder.parents]
     # Outside a Git repository, only the working directory is searched.
-    roots = [
-        number
-        for number, parent in enumerate(parents)
-        if os.path.exists(os.path.join(parent, ".git"))
-    ]
-    num_searched = roots[0] + 1 if roots else 1
-    for parent in parents[:num_searched]:
-        path = os.path.join(parent, FILE_NAME)
-        if os.path.lexists(path):
-            return path
-    return None
+    root = next((one for one in parents if os.path.exists(one / ".git")), folder)
+    paths = (str(parent / FILE_NAME) for parent in parents[: parents.index(root) + 1])
+    return next(filter(os.path.lexists, paths), None)
 
 
 def read_file(path: str | None) -> SettingsFile | None:
@@ -251,6 +242,11 @@ def _check_key_depth(path: str, text: str) -> None:
                 f"{path}:{number}: a key has more than {MAX_SETTINGS_KEY_DOTS} dots: write `name "
                 "= value` under a [section]"
             )
+
+
+def in_force(table: Table, given: Mapping[str, Any] | None = None) -> dict[str, Found]:
+    """Resolve a table from `given`, the environment and the settings file that applies here."""
+    return gather(table, given or {}, read_file(find_file()))
 
 
 def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) -> dict[str, Found]:
@@ -381,12 +377,10 @@ def section_of(table: Table, file: SettingsFile | None) -> Mapping[str, Any]:
 def _checked(setting: Setting, given: Any, origin: str, head: str) -> Found:
     try:
         return Found(setting=setting, given=given, value=setting.check(given), origin=origin)
-    except ValueError as error:
-        raise ValueError(f"{head}: {error}") from None
-    except TypeError as error:
-        if origin == "argument":
+    except (ValueError, TypeError) as error:
+        # A wrong type stays a TypeError only for an argument. A variable or a file must be named.
+        if isinstance(error, TypeError) and origin == "argument":
             raise
-        # The value came from a variable or a file, so name it.
         raise ValueError(f"{head}: {error}") from None
 
 

@@ -41,7 +41,7 @@ from unbroken.core.journal.events import STAGED
 from unbroken.core.journal.records import CommitEntry, Keep
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, MAX_DESCRIPTION_CHARS, PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.options.settings import find_file, gather, read_file
+from unbroken.core.options.settings import in_force
 from unbroken.core.ports import SystemClock
 from unbroken.core.protocol.messages import (
     Bad,
@@ -107,7 +107,7 @@ class DcpSession:
         self._plain = shared(self._directory, lineage)
         """The folder's state for this process's `StorageWriter`, which takes turns with the agent.
         """
-        peer_mb_per_s = gather(RUN, {}, read_file(find_file()))["peer_mb_per_s"].value
+        peer_mb_per_s = in_force(RUN)["peer_mb_per_s"].value
         self._rules = Rules(allow_nonfinite=True, peer_bytes_per_s=peer_bytes_per_s(peer_mb_per_s))
         self._generation = -1
         self._snapshots: Snapshotter | None = None  # set while a generation is open

@@ -30,7 +30,7 @@ from unbroken.core.journal.once import check_key
 from unbroken.core.launch.replay import replay_in_force
 from unbroken.core.log import logger
 from unbroken.core.options.intervals import parse_interval
-from unbroken.core.options.settings import find_file, gather, read_file
+from unbroken.core.options.settings import in_force
 from unbroken.core.ports import SystemClock
 from unbroken.core.scheduler.scheduler_job import with_stop_cause
 from unbroken.integrations.jax.flatten import is_key
@@ -110,7 +110,7 @@ def follow(
 
 def _with_settings(given: dict[str, Any]) -> dict[str, Any]:
     """Add the settings that apply to a JAX loop and are not given."""
-    found = gather(RUN, {}, read_file(find_file()))
+    found = in_force(RUN)
     stored = {
         name: found[name].given
         for name in inspect.signature(Store).parameters
