@@ -2,26 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import shlex
 
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.readable.amounts import size
-
-
-def folder_bytes(directory: str) -> int | None:
-    """Add up a folder's files, with hard links once. None if it is no folder, as for a bucket."""
-    if not os.path.isdir(directory):
-        return None
-    sizes = {}
-    for folder, _, names in os.walk(directory):
-        for name in names:
-            with contextlib.suppress(OSError):  # the agent may still be removing old checkpoints
-                status = os.lstat(os.path.join(folder, name))
-                sizes[status.st_ino or (folder, name)] = status.st_size
-    return sum(sizes.values())
+from unbroken.health.doctor.capacity import folder_bytes
 
 
 def finished_lines(directory: str) -> list[str]:

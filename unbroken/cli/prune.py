@@ -11,7 +11,6 @@ from msgspec import Struct, structs
 from rich.table import Table
 
 from unbroken.cli.branches import selected_branches
-from unbroken.cli.disk_use import folder_bytes
 from unbroken.cli.output import (
     DirArgument,
     DryRunOption,
@@ -27,6 +26,7 @@ from unbroken.core.errors import Fenced, NoCheckpoint, UnbrokenError
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.readable.amounts import counted, size
+from unbroken.health.doctor.capacity import folder_bytes
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.prune import Pruning

@@ -12,8 +12,9 @@ from unbroken.cluster.outcome import Outcome
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.options.settings import in_force
 from unbroken.core.ports import SystemClock, environment
+from unbroken.core.readable.amounts import counted
 from unbroken.health.alerts.delivery import Destination
-from unbroken.health.alerts.job_events import event_alert, restarts_text
+from unbroken.health.alerts.job_events import event_alert
 from unbroken.health.alerts.outbox import flush, notify
 from unbroken.health.options import HealthOptions, health_options
 from unbroken.launch_options import LAUNCH
@@ -74,7 +75,7 @@ def describe_end(outcome: Outcome, elapsed_s: float) -> tuple[str, str] | None:
     hours, minutes = divmod(minutes, 60)
     after = f"after {hours}:{minutes:02}:{seconds:02}"
     if outcome.restarts:
-        after += f" and {restarts_text(outcome.restarts)}"
+        after += f" and {counted(outcome.restarts, 'restart')}"
     if outcome.end_signal is not None or outcome.is_over_budget:
         return "stopped", f"Stopped {after}: {outcome.reason}."
     if not outcome.exit_code:

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from unbroken.cluster.launcher.bulletin import STORAGE_ERRORS
 from unbroken.cluster.outcome import Outcome
-from unbroken.core.errors import UnbrokenError
 from unbroken.core.host.os import current_pid, hostname
 from unbroken.core.options.settings import early_option
 from unbroken.core.ports import Clock, unix_time
@@ -85,13 +85,13 @@ class LaunchLogger:
     def _run(self) -> None:
         is_recorded, is_due = True, True
         while is_recorded and is_due and not self._closing.is_set():
-            with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):
+            with contextlib.suppress(*STORAGE_ERRORS):
                 is_open = holds_run(self._directory) and (self._has_opened() or self._is_written())
                 is_recorded, is_due = self._store(), not is_open
             self._closing.wait(RENEW_S)
         self._closing.wait()
         if is_recorded and self._entry.end:
-            with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):
+            with contextlib.suppress(*STORAGE_ERRORS):
                 self._store()
 
     def _is_written(self) -> bool:

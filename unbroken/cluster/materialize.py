@@ -10,11 +10,10 @@ journals are compared again at the end.
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -27,7 +26,7 @@ from unbroken.cluster import check, start
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused
 from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry
 from unbroken.core.launch.replay import REPLAY, Parted, Replay
-from unbroken.core.ports import SystemClock, SystemNonces
+from unbroken.core.ports import SystemClock, SystemNonces, temporary_environment
 from unbroken.store.commits.lineages import is_begun
 from unbroken.store.logs.log import Log, branch_of, reach, replay_of
 from unbroken.store.paths import check_lineage
@@ -264,27 +263,16 @@ def _run(
     replay: Replay, script: Sequence[str], num_ranks: int, say: Callable[[str], None]
 ) -> tuple[Outcome, Parted | None]:
     """Launch the script. Return its outcome and the point of divergence, if any."""
-    folder = tempfile.mkdtemp(prefix="unbroken-replay-")
-    path = os.path.join(folder, "parted.json")
-    try:
-        with _replay_mode(msgspec.structs.replace(replay, report=path)):
+    with tempfile.TemporaryDirectory(
+        prefix="unbroken-replay-", ignore_cleanup_errors=True
+    ) as folder:
+        path = os.path.join(folder, "parted.json")
+        order = msgspec.json.encode(msgspec.structs.replace(replay, report=path)).decode()
+        with temporary_environment(REPLAY, order):
             outcome, _ = start(["--standalone", "--nproc-per-node", str(num_ranks), *script], say)
-        report = None
         with suppress(FileNotFoundError), open(path, "rb") as file:
-            report = msgspec.json.decode(file.read(MAX_REPORT_BYTES), type=Parted)
-        return outcome, report
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
-
-
-@contextmanager
-def _replay_mode(replay: Replay) -> Iterator[None]:
-    """Put the processes started within this block into replay mode."""
-    os.environ[REPLAY] = msgspec.json.encode(replay).decode()
-    try:
-        yield
-    finally:
-        del os.environ[REPLAY]
+            return outcome, msgspec.json.decode(file.read(MAX_REPORT_BYTES), type=Parted)
+    return outcome, None
 
 
 def _why(outcome: Outcome, step: int) -> tuple[str, int]:

@@ -58,9 +58,7 @@ def will_escape(error: BaseException) -> bool:
     kind: type | None = type(error)  # a handler may raise another type; None if that is unknown
     for frame, block in _blocks_ahead(trace.tb_frame, trace.tb_lineno):
         if isinstance(block, ast.With):
-            calls = (item.context_expr for item in block.items)
-            suppressed = [name for call in calls for name in _arguments(call, "suppress")]
-            if any(_catches(name, frame, kind) for name in suppressed):
+            if any(_catches(name, frame, kind) for name in _suppressed(block)):
                 return False
             continue
         handler = next((one for one in block.handlers if _catches(one.type, frame, kind)), None)
@@ -85,9 +83,7 @@ def awaits_interrupt(frame: FrameType) -> bool:
         if outer.f_globals.get("__name__", "").partition(".")[0] == "unbroken":
             continue
         if isinstance(block, ast.With):
-            calls = (item.context_expr for item in block.items)
-            names = (name for call in calls for name in _arguments(call, "suppress"))
-            if any(_names_interrupt(name, outer) for name in names):
+            if any(_names_interrupt(name, outer) for name in _suppressed(block)):
                 return True
             continue
         for handler in block.handlers:
@@ -182,8 +178,10 @@ def _has_error_code(call: ast.Call) -> bool:
     return any(not isinstance(code, ast.Constant) or code.value for code in call.args)
 
 
-def _arguments(call: ast.expr, function: str) -> list[ast.expr]:
-    return call.args if isinstance(call, ast.Call) and _name(call) == function else []
+def _suppressed(block: ast.With) -> list[ast.expr]:
+    """Return the exceptions that a `with suppress(...)` names."""
+    calls = [item.context_expr for item in block.items if isinstance(item.context_expr, ast.Call)]
+    return [name for call in calls if _name(call) == "suppress" for name in call.args]
 
 
 def _name(call: ast.Call) -> str:

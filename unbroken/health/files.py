@@ -38,7 +38,7 @@ def read_json(path: Path, kind: type[T], since_s: float = -math.inf) -> T | None
     `since_s`.
     """
     try:
-        with _opened(path, os.O_RDONLY) as fd:
+        with opened(path, os.O_RDONLY) as fd:
             found = os.fstat(fd)
             is_valid = 0 < found.st_size <= MAX_FILE_BYTES and found.st_mtime >= since_s
             return msgspec.json.decode(os.read(fd, found.st_size), type=kind) if is_valid else None
@@ -71,13 +71,13 @@ def write_json(path: Path, record: object, mode: int = 0o666) -> None:
 
 def write_bytes(path: Path, data: bytes, flags: int, mode: int = 0o666) -> None:
     """Write to a file, which is created if necessary. `flags` are further ones of `os.open`."""
-    with _opened(path, os.O_WRONLY | os.O_CREAT | flags, mode) as fd:
+    with opened(path, os.O_WRONLY | os.O_CREAT | flags, mode) as fd:
         while data:
             data = data[os.write(fd, data) :]
 
 
 @contextlib.contextmanager
-def _opened(path: Path, flags: int, mode: int = 0o666) -> Iterator[int]:
+def opened(path: Path, flags: int, mode: int = 0o666) -> Iterator[int]:
     """Open a bare descriptor. A file object would make up to four more calls on a shared folder."""
     fd = os.open(path, flags, mode)
     try:

@@ -88,15 +88,14 @@ def _exporter(value: Any) -> str:
         ) from None
 
 
+def _is_plain_url(text: str) -> bool:
+    """Return True for an HTTP address that has a host and no credentials."""
+    url = urlsplit(text)
+    return is_url(text) and bool(url.hostname) and url.port != 0 and url.username is None
+
+
 def _metadata_url(value: Any) -> str:
-    url = urlsplit(str(value))
-    if (
-        not is_url(str(value))
-        or not url.hostname
-        or url.port == 0
-        or url.username is not None
-        or not url.path.strip("/")
-    ):
+    if not _is_plain_url(str(value)) or not urlsplit(str(value)).path.strip("/"):
         raise ValueError("give the full HTTP address of the notice in the cloud's metadata service")
     return str(value)
 
@@ -107,8 +106,7 @@ def _target(value: Any) -> str:
     _, address = resolve(value)
     if re.match(r"\w*\+", address):
         raise ValueError(f"give one of these before the +, or nothing: {', '.join(SERVICES)}")
-    url = urlsplit(address)
-    if not is_url(address) or not url.hostname or url.port == 0 or url.username is not None:
+    if not _is_plain_url(address):
         raise ValueError("give an http or https URL without a user name, or a command such as curl")
     return str(value)
 

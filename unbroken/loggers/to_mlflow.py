@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from mlflow.entities import Metric
 from mlflow.tracking import MlflowClient
 
-from unbroken.core.ports import Clock, SystemClock, environment, unix_time
+from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
 
@@ -27,9 +27,8 @@ class MLflow:
     The experiment is the one that MLFLOW_EXPERIMENT_NAME names, or "Default".
     """
 
-    def __init__(self, uri: str, clock: Clock | None = None) -> None:
+    def __init__(self, uri: str) -> None:
         self._uri = uri
-        self._clock = clock or SystemClock()
         self._is_folder = "://" not in uri or uri.startswith("file:")
         self._run_id = ""
         self._there: set[tuple[str, int]] = set()  # the (name, step) values of incomplete steps
@@ -40,7 +39,7 @@ class MLflow:
         return self._look(self._run_id)
 
     def write(self, rows: Sequence[Row]) -> None:
-        now_ms = int(unix_time(self._clock) * 1000)
+        now_ms = int(unix_time(SystemClock()) * 1000)
         waiting: list[Metric] = []
         for row in rows:
             numbers = {

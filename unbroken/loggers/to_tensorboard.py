@@ -21,7 +21,7 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import try_lock, unlock
-from unbroken.core.ports import Clock, SystemClock, unix_time
+from unbroken.core.ports import SystemClock, unix_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
@@ -34,9 +34,8 @@ _OURS = re.compile(r"events\.out\.tfevents\.(?:([0-9a-f]{16})\.)?(\d{12,18})\.un
 class TensorBoard:
     """A sink for one folder. It leaves other files alone, including other writers' event files."""
 
-    def __init__(self, folder: str, clock: Clock | None = None) -> None:
+    def __init__(self, folder: str) -> None:
         self._folder = folder
-        self._clock = clock or SystemClock()
         self._lock = -1
         self._owner = ""
         self._file: BinaryIO | None = None
@@ -74,8 +73,8 @@ class TensorBoard:
             path = os.path.join(self._folder, _NAME.format(owner=self._owner, step=rows[0].step))
             self._file = open(path, "xb")  # noqa: SIM115  held until `close`
             self._writer = RecordWriter(self._file)
-            self._put(Event(wall_time=unix_time(self._clock), file_version="brain.Event:2"))
-        now_s = unix_time(self._clock)
+            self._put(Event(wall_time=unix_time(SystemClock()), file_version="brain.Event:2"))
+        now_s = unix_time(SystemClock())
         for row in rows:
             values = [
                 Summary.Value(tag=name, simple_value=value)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import glob
 import os
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -17,7 +18,7 @@ import wandb
 from wandb.proto.wandb_internal_pb2 import Record  # type: ignore[attr-defined]
 
 from unbroken.core.host.os import orphans
-from unbroken.core.ports import Clock, SystemClock, environment
+from unbroken.core.ports import environment
 from unbroken.loggers.recordio import leveldb_records
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
@@ -29,15 +30,14 @@ _ORPHAN_S = 10.0
 class Wandb:
     """A sink for one project. The entity, host and key come from wandb's own settings."""
 
-    def __init__(self, project: str, clock: Clock | None = None) -> None:
+    def __init__(self, project: str) -> None:
         self._project = project
-        self._clock = clock or SystemClock()
         self._run: Any = None
 
     def open(self, run: RunInfo) -> int:
-        end_s = self._clock.monotonic() + _ORPHAN_S
-        while orphans("wandb-core") and self._clock.monotonic() < end_s:
-            self._clock.sleep(0.05)
+        end_s = time.monotonic() + _ORPHAN_S
+        while orphans("wandb-core") and time.monotonic() < end_s:
+            time.sleep(0.05)
         try:
             self._run = wandb.init(
                 project=self._project,

@@ -35,6 +35,11 @@ from unbroken.core.journal.records import (
 )
 from unbroken.core.restarts.silence import LinkDown
 
+_RECURRING = {
+    *(kind.name for kind in (CORRUPTION, CORRUPTION_TRACED, SPIKE, UNCHECKED, UNSAVED)),
+    *rescues.EVENTS,
+}
+
 
 @dataclass
 class Attempt:
@@ -46,10 +51,8 @@ class Attempt:
         regroups: The changes of the process group that training continued through, by the step that
             they delayed.
         events: The last event of each name. Of `recovery`, only the first before any step is kept.
-        corruption_events: All events about silent data corruption.
-        spike_events: All events about spikes.
-        doubt_events: All suspicions about its resume, and about state that its snapshots leave out.
-        rescue_events: The events of the rescue after this generation's failure.
+        recurring: All events of the kinds of which the last one is not enough: corruptions, spikes,
+            suspicions about the resume or unsaved state, and the rescue after a failure.
         links_down: The outages of links that have restarted no worker. The key is the last step
             that had ended when the link came back.
         skipped: The steps that were left out because of an error or an anomaly.
@@ -69,10 +72,7 @@ class Attempt:
     evaluations_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
     events: dict[str, EventRecord] = field(default_factory=dict)
     regroups: dict[int, list[EventRecord]] = field(default_factory=dict)
-    corruption_events: list[EventRecord] = field(default_factory=list)
-    spike_events: list[EventRecord] = field(default_factory=list)
-    doubt_events: list[EventRecord] = field(default_factory=list)
-    rescue_events: list[EventRecord] = field(default_factory=list)
+    recurring: list[EventRecord] = field(default_factory=list)
     links_down: dict[int, LinkDown] = field(default_factory=dict)
     skipped: list[int] = field(default_factory=list)
     differences: tuple[str, ...] = ()
@@ -98,14 +98,8 @@ class Attempt:
         elif isinstance(record, EventRecord):
             if record.name != RECOVERY.name or (record.name not in self.events and not self.steps):
                 self.events[record.name] = record
-            if record.name in (CORRUPTION.name, CORRUPTION_TRACED.name):
-                self.corruption_events.append(record)
-            elif record.name == SPIKE.name:
-                self.spike_events.append(record)
-            elif record.name in (UNCHECKED.name, UNSAVED.name):
-                self.doubt_events.append(record)
-            elif record.name in rescues.EVENTS:
-                self.rescue_events.append(record)
+            if record.name in _RECURRING:
+                self.recurring.append(record)
             elif record.name == CAPTURED.name:
                 self.stalls_s[record.step + 1] += self.number(CAPTURED, "stall_s") or 0.0
             elif record.name == REGROUPED.name:

@@ -5,12 +5,9 @@ A *vector clock* is such a list of positions, here for one place in which the st
 
 from __future__ import annotations
 
-import contextlib
-
-import msgspec
-
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.protocol.vector_clock import ClockEntry
+from unbroken.diagnosis.causes import parse
 from unbroken.reporting.status import read_status
 from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.repository import Repository
@@ -52,8 +49,4 @@ def memory_clock(lease: LeaseRecord, tier: str) -> list[ClockEntry]:
     """Return the positions of the snapshots in "memory" or on a "peer", as the coordinator last
     published them.
     """
-    with contextlib.suppress(msgspec.ValidationError):
-        return msgspec.convert(lease.status.get("clocks", {}), dict[str, list[ClockEntry]]).get(
-            tier, []
-        )
-    return []
+    return (parse(lease.status.get("clocks"), dict[str, list[ClockEntry]]) or {}).get(tier, [])

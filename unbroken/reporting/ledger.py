@@ -34,13 +34,16 @@ from unbroken.core.journal.events import (
     OVERHEAD,
     RECOVERY,
     ROLLBACK,
+    SPIKE,
     START,
     STEERED,
     STOPPED,
+    UNCHECKED,
     UNSAVED,
 )
 from unbroken.core.journal.inexact import Finding
-from unbroken.core.journal.records import CondemnEntry
+from unbroken.core.journal.records import CondemnEntry, EventRecord
+from unbroken.core.journal.rescues import EVENTS as RESCUE_EVENTS
 from unbroken.core.journal.rescues import RescueOutcome, outcome_of
 from unbroken.core.journal.spikes import SpikeRecord, spikes_in
 from unbroken.core.protocol.rank_ranges import name_ranks
@@ -297,9 +300,10 @@ def account(
         incidents.append(_final_incident(last, gave_up.cause, book.now_s, start_s))
     wall_s = book.now_s - start_s
     corruptions: list[Corruption] = []
-    for event in (event for attempt in attempts for event in attempt.corruption_events):
+    recurring = [event for attempt in attempts for event in attempt.recurring]
+    for event in recurring:
         collect(corruptions, event)
-    spikes = spikes_in(event for attempt in attempts for event in attempt.spike_events)
+    spikes = spikes_in(event for event in recurring if event.name == SPIKE.name)
     links_down = [down for attempt in attempts for down in attempt.links_down.values()]
     overhead, overhead_notes = _overhead(attempts)
     return Ledger(
@@ -323,7 +327,7 @@ def account(
             *map(str, links_down[-_LINKS_SHOWN:]),
             *_skip_notes(attempts, surviving),
             *_steering_notes(attempts),
-            *_doubt_notes(attempts),
+            *_doubt_notes(recurring),
             *overhead_notes,
             *restart_notes([incident.stages_s for incident in incidents], attempts),
         ],
@@ -371,7 +375,10 @@ def _book_incident(
         lost_s={name: seconds for name, seconds in lost_s.items() if seconds},
         stages_s=restart_stages(attempt, warm_up_s),
         node=_recovery_fact(attempt, "node") if has_failed else "",
-        rescue=outcome_of(before.rescue_events, attempt.generation.base_step),
+        rescue=outcome_of(
+            [one for one in before.recurring if one.name in RESCUE_EVENTS],
+            attempt.generation.base_step,
+        ),
         cause=_cause_of(before, attempt) if has_failed else None,
         evicted=_recovery_fact(attempt, "evicted"),
         output=_recovery_fact(attempt, "output"),
@@ -717,14 +724,14 @@ def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:
     ]
 
 
-def _doubt_notes(attempts: Sequence[Attempt]) -> list[str]:
+def _doubt_notes(events: Sequence[EventRecord]) -> list[str]:
     """Return the latest suspicions, of which the job itself has printed none."""
     notes = (
         _LEFT_OUT.format(event.facts.get("reason"))
         if event.name == UNSAVED.name
         else f"A resume is not verified: {Finding.of_record(event).reason}."
-        for attempt in attempts
-        for event in attempt.doubt_events
+        for event in events
+        if event.name in (UNSAVED.name, UNCHECKED.name)
     )
     return list(dict.fromkeys(notes))[-_DOUBTS_SHOWN:]
 

@@ -9,11 +9,8 @@ Only the ends of one journal are read, however long it is.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from typing import Any
-
-import msgspec
 
 from unbroken.core.host.os import hostname
 from unbroken.core.journal.events import START
@@ -164,8 +161,5 @@ def _writer(lease: LeaseRecord | None, now_s: float) -> Presence:
 
 
 def _progress(lease: LeaseRecord | None, generation: int) -> Progress:
-    with contextlib.suppress(msgspec.ValidationError):
-        progress = msgspec.convert(lease.status if lease else {}, Progress)
-        if progress.generation == generation:
-            return progress
-    return Progress()
+    progress = parse(lease.status if lease else {}, Progress)
+    return progress if progress is not None and progress.generation == generation else Progress()

@@ -405,7 +405,5 @@ def _extend(attempt: Attempt, continuation: Attempt) -> None:
         attempt.events[name] = structs.replace(
             event, at={key: at_s + shift_s for key, at_s in event.at.items()}
         )
-    attempt.corruption_events += continuation.corruption_events
-    attempt.spike_events += continuation.spike_events
+    attempt.recurring += continuation.recurring
     attempt.links_down |= continuation.links_down
-    attempt.rescue_events += continuation.rescue_events

@@ -53,7 +53,7 @@ def dashboard_page(
     top = [
         tag("h1", "", view.directory),
         tag("span", f"pill {state}", state),
-        tag("p", "", _size(status), _age(view)),
+        tag("p", "", _size(status), f"as of {to_utc(view.read_s)[11:19]} UTC"),
     ]
     back = tag("a", "", "All runs", href="../../") if has_overview else None
     sections: list[Child] = [
@@ -90,10 +90,6 @@ def _size(status: Status | None) -> str:
         return ""
     job = f"{status.job} · " if status.job else ""
     return f"{job}{counted(status.ranks, 'rank')} on {counted(status.nodes, 'node')} · "
-
-
-def _age(view: View) -> str:
-    return f"as of {to_utc(view.read_s)[11:19]} UTC"
 
 
 def verdict_section(view: View, concerns: Sequence[Concern], remark: str) -> Html:

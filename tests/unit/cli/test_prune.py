@@ -15,11 +15,11 @@ import unbroken
 from tests.rigs.commands import json_of, run_checked, run_command
 from tests.rigs.store_run import WRITER, drifting, start, steps
 from tests.rigs.warm import run_python
-from unbroken.cli.disk_use import folder_bytes
 from unbroken.core.host.os import boot_id, hostname
 from unbroken.core.journal.records import Writer
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.core.readable.amounts import size
+from unbroken.health.doctor.capacity import folder_bytes
 from unbroken.store.copies.ownership import claim
 from unbroken.store.heads import Head, Heads, write_heads
 from unbroken.store.logs.lease import WriterLease

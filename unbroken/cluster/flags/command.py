@@ -438,16 +438,12 @@ def _program(args: Namespace) -> tuple[str, ...]:
     if not (args.module or args.no_python or os.path.exists(args.training_script)):
         hint = (
             f". To protect a command, use: unbroken run --attach DIR -- {args.training_script} ..."
-            if _is_command(args)
+            if args.attach is None and shutil.which(args.training_script)
             else ""
         )
         raise ValueError(f"no such script: {args.training_script}{hint}")
     how = ["-m"] if args.module else ["--exec"] if args.no_python else []
     return (*how, args.training_script, *args.training_script_args)
-
-
-def _is_command(args: Namespace) -> bool:
-    return args.attach is None and shutil.which(args.training_script) is not None
 
 
 def _wanted_settings(args: Namespace, **overrides: str) -> dict[str, Found]:
@@ -552,11 +548,11 @@ def _restart_options(
     budget = settings["max_restarts"].value if args.max_restarts is None else args.max_restarts
     options = Options() if budget is None else Options(max_restarts=budget, same_start=None)
     args.max_restarts = options.max_restarts
-    least, args.nproc_per_node = _split_range(args.nproc_per_node)
+    least, colon, args.nproc_per_node = args.nproc_per_node.rpartition(":")
     max_workers = worker_count(args.nproc_per_node)
     if max_workers < 1:
         raise ValueError(f"--nproc-per-node: at least 1 process, not {max_workers}")
-    min_workers = max_workers if least is None else int(least) if least.isdecimal() else 0
+    min_workers = max_workers if not colon else int(least) if least.isdecimal() else 0
     if not 1 <= min_workers <= max_workers:
         raise ValueError(
             f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}"
@@ -604,12 +600,6 @@ def typed_flags(made: ArgumentParser, argv: Sequence[str]) -> set[str]:
     unset = dict.fromkeys(vars(made.parse_args(list(argv))))
     args = made.parse_args(list(argv), Namespace(**unset))
     return {name for name, value in vars(args).items() if value is not None}
-
-
-def _split_range(workers: str) -> tuple[str | None, str]:
-    """Return MIN (None if it was not given) and MAX of --nproc-per-node."""
-    least, colon, most = workers.partition(":")
-    return (least, most) if colon else (None, workers)
 
 
 def _devices(options: Options) -> Devices:

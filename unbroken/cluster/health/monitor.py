@@ -311,18 +311,20 @@ class NodeMonitor:
             return
         node = self._report.node if failure.rank in self._placement.ranks else None
         if failure.is_node_lost:
-            node = self._lose(self._reviewer, failure.rank) if self._reviewer is not None else None
+            node = (
+                None
+                if self._reviewer is None
+                else self._reviewer.lose(
+                    failure.rank,
+                    lambda index: read_reports(self._directory, [index], self._fresh_since_s),
+                )
+            )
         if node is not None and self._options.record_mib:
             code = dict(failure.codes).get(failure.rank, 0)
             is_fault = (
                 code < 0 or code == HANG_EXIT_CODE or bool(_DEVICE_ERROR.search(failure.error))
             )
             self._recorder_for(node).preserve(self._clock.utc(), failed=is_fault)
-
-    def _lose(self, reviewer: Reviewer, rank: int) -> str | None:
-        return reviewer.lose(
-            rank, lambda index: read_reports(self._directory, [index], self._fresh_since_s)
-        )
 
     def _recorder_for(self, node: str) -> Recorder:
         return Recorder(self._nodes, node, self._options.record_mib * MIB)

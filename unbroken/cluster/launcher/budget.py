@@ -18,12 +18,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from unbroken.cluster.launcher.bulletin import STORAGE_TIMEOUT_S
+from unbroken.cluster.launcher.bulletin import STORAGE_ERRORS, STORAGE_TIMEOUT_S, quick_tier
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.launch.attachment import Attachment
 from unbroken.core.log import logger
 from unbroken.core.options.settings import Found
-from unbroken.core.ports import Clock, Tier, unix_time
+from unbroken.core.ports import Clock, unix_time
 from unbroken.health.job.alerts import Alert
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import Money
@@ -36,14 +36,11 @@ from unbroken.store.logs.lease import read_lease
 from unbroken.store.logs.log import newest_generation
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.choose import tier_at
 
 SAVE_INTERVAL_S = 5.0
 FORECAST_INTERVAL_S = 60.0
 MIN_STEPS = 10
 """The first steps of a start say little about the pace."""
-
-_STORAGE_ERRORS = (UnbrokenError, OSError, ValueError, ImportError)
 
 
 class Budget(Struct, frozen=True, kw_only=True):
@@ -253,7 +250,7 @@ class BudgetWatch:
     def _update(self) -> None:
         self._exchange(saves=True)
         if (usage := self._usage) is not None and usage.run is not None:
-            with contextlib.suppress(*_STORAGE_ERRORS):  # the run may not exist yet
+            with contextlib.suppress(*STORAGE_ERRORS):  # the run may not exist yet
                 self._read_pace(usage, usage.run)
 
     def _exchange(self, *, saves: bool) -> None:
@@ -261,7 +258,7 @@ class BudgetWatch:
         if not self._folder:
             return
         try:
-            register = TierRegister(_tier(self._folder), FOLDER)
+            register = TierRegister(quick_tier(self._folder), FOLDER)
             version, value = register.read()
             stored, included = self._earlier(decode_spending(value) or Spending()), self._stored[1]
             self._stored, self._has_read = (stored, included), True
@@ -269,7 +266,7 @@ class BudgetWatch:
             total = replace(self._add(stored, included, counted), time_s=unix_time(self._clock))
             if saves and register.swap(version, msgspec.json.encode(total)):
                 self._stored = total, counted
-        except _STORAGE_ERRORS as error:
+        except STORAGE_ERRORS as error:
             if not self._has_warned:
                 logger.warning("could not update the job's spending, and will try again: %s", error)
             self._has_read = self._has_warned = True
@@ -298,12 +295,12 @@ class BudgetWatch:
         folders = map(attachment.directory_of, itertools.count(1)) if attachment else [self._folder]
         with contextlib.suppress(UnbrokenError):  # the first folder without a run
             for folder in folders:
-                yield Repository.open(_tier(folder))
+                yield Repository.open(quick_tier(folder))
 
     def _read_pace(self, usage: Usage, run: tuple[str, str]) -> None:
         now_s = self._clock.monotonic()
         if self._repository is None or self._repository[0] != run:
-            self._repository = run, Repository.open(_tier(run[0]), run[1])
+            self._repository = run, Repository.open(quick_tier(run[0]), run[1])
         elif self._pace is not None and self._pace.run == run and now_s < self._forecast_at_s:
             return
         repository = self._repository[1]
@@ -318,7 +315,3 @@ class BudgetWatch:
         if status.state == "running" and len(attempt.steps) >= MIN_STEPS:
             self._pace = _Pace(run, status, self.spending.amount)
             self._forecast_at_s = now_s + FORECAST_INTERVAL_S
-
-
-def _tier(folder: str) -> Tier:
-    return tier_at(folder, retry_s=0, timeout_s=STORAGE_TIMEOUT_S)

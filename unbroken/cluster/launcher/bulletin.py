@@ -23,6 +23,8 @@ from unbroken.store.tiers.choose import tier_at
 
 CLOSE_S = 2.0
 STORAGE_TIMEOUT_S = 10.0
+STORAGE_ERRORS = (UnbrokenError, OSError, ValueError, ImportError)
+"""What the run's storage may raise. The launcher's threads try again at their next turn."""
 
 
 class Bulletin:
@@ -84,7 +86,7 @@ class Bulletin:
             self._alert(board, self._announced, location)
             self._announced = board
         # The next turn tries again.
-        with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):
+        with contextlib.suppress(*STORAGE_ERRORS):
             if board is None:
                 self._withdraw()
             elif location:
@@ -94,7 +96,7 @@ class Bulletin:
         if board != board.lasting:  # a board with temporary facts expires unless it is renewed
             board = advanced(board, unix_time(self._clock))
         if (location, board) != self._written:
-            write_board(_tier_at(location), board)
+            write_board(quick_tier(location), board)
             self._written = location, board
 
     def _withdraw(self) -> None:
@@ -104,7 +106,7 @@ class Bulletin:
         """
         if self._written is not None:
             location, board = self._written
-            withdraw_board(_tier_at(location), board)
+            withdraw_board(quick_tier(location), board)
             self._written = None
 
     def _run(self) -> None:
@@ -140,7 +142,8 @@ class Bulletin:
             self._notify(msgspec.to_builtins(alert) | facts)
 
 
-def _tier_at(location: str) -> Tier:
+def quick_tier(location: str) -> Tier:
+    """Open a folder or bucket without retries, so that an outage does not hold up a launcher."""
     return tier_at(location, retry_s=0, timeout_s=STORAGE_TIMEOUT_S)
 
 

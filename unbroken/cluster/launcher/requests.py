@@ -6,6 +6,7 @@ A thread reads and answers them, so that neither training nor a restart waits fo
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import threading
 from collections import deque
@@ -13,14 +14,10 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
-from unbroken.cluster.launcher.bulletin import STORAGE_TIMEOUT_S
-from unbroken.core.errors import UnbrokenError
-from unbroken.core.ports import Tier
+from unbroken.cluster.launcher.bulletin import STORAGE_ERRORS, quick_tier
 from unbroken.store.logs.requests import Kind, Request, poll_interval_s, read_request, write_request
 from unbroken.store.paths import REQUESTS
-from unbroken.store.tiers.choose import is_object, tier_at
-
-_STORAGE_ERRORS = (UnbrokenError, OSError, ValueError, ImportError)
+from unbroken.store.tiers.choose import is_object
 
 FULL_READ_POLLS = 30
 """Reading a request takes 16 calls on a shared folder. While the job trains, a poll only lists the
@@ -40,7 +37,7 @@ class RequestWatch:
         self._thread = threading.Thread(target=self._run, name="requests", daemon=True)
 
         # Only the thread assigns these.
-        self._tiers: dict[str, Tier] = {}
+        self._tier = functools.cache(quick_tier)
         self._versions: dict[str, int] = {}
         self._listings: dict[str, list[str]] = {}
         self._num_polls = 0
@@ -67,7 +64,7 @@ class RequestWatch:
         self._versions = {name: one for name, one in self._versions.items() if name in folders}
         self._num_polls += 1
         for folder in filter(self._may_have_news, folders):
-            with contextlib.suppress(*_STORAGE_ERRORS):
+            with contextlib.suppress(*STORAGE_ERRORS):
                 version, request = read_request(self._tier(folder))
                 if self._versions.setdefault(folder, version) != version and request is not None:
                     self._versions[folder] = version
@@ -97,8 +94,3 @@ class RequestWatch:
         while not self._is_closed.is_set():
             self.poll()
             self._is_closed.wait(max(map(poll_interval_s, self._folders), default=1))
-
-    def _tier(self, folder: str) -> Tier:
-        if folder not in self._tiers:
-            self._tiers[folder] = tier_at(folder, retry_s=0, timeout_s=STORAGE_TIMEOUT_S)
-        return self._tiers[folder]

@@ -15,20 +15,18 @@ from collections.abc import Callable
 
 import msgspec
 
+from unbroken.cluster.launcher.bulletin import STORAGE_ERRORS, quick_tier
 from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.cluster.pool.forked import ForkServer
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import Clock, Tier
 from unbroken.store.paths import IMPORTS
-from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.forkserver.imports import Import
 
 INTERVAL_S = 5.0
 MAX_INTERVAL_S = 30.0
 """A spare looks less and less often, because the list stops growing soon after the job's start."""
 
-STORAGE_TIMEOUT_S = 10.0
 MAX_BYTES = 64 << 20
 
 
@@ -75,10 +73,8 @@ class SharedImports:
     def _in_background(self, job: JobState, work: Callable[[Tier], None]) -> None:
         def attempt() -> None:
             # The next turn tries again.
-            with contextlib.suppress(
-                UnbrokenError, OSError, ValueError, msgspec.DecodeError, ImportError, zlib.error
-            ):
-                work(tier_at(job.run, retry_s=0, timeout_s=STORAGE_TIMEOUT_S))
+            with contextlib.suppress(*STORAGE_ERRORS, msgspec.DecodeError, zlib.error):
+                work(quick_tier(job.run))
 
         self._due_s = self._now() + INTERVAL_S
         self._thread = threading.Thread(target=attempt, name="shared-imports", daemon=True)

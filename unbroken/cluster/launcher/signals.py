@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 
 ALWAYS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
@@ -69,11 +69,9 @@ class SignalInbox:
 
     def take(self) -> list[signal.Signals]:
         """Signals that arrived since the last call, oldest first."""
-        try:
+        with suppress(BlockingIOError):
             while os.read(self.fd, 4096):
                 pass
-        except BlockingIOError:
-            pass
         arrived = self._arrived
         self._arrived = []
         return arrived

@@ -96,7 +96,7 @@ def oom_kills(root: str = ROOT, membership: str = MEMBERSHIP, vmstat: str = "/pr
     """
     for folder in _upwards(*_groups(root, membership)["memory"]):
         for name in ("memory.events", "memory.oom_control"):
-            if "oom_kill " in _text(os.path.join(folder, name)):
+            if "oom_kill " in kernel_text(os.path.join(folder, name)):
                 return _field(os.path.join(folder, name), "oom_kill")
     return _field(vmstat, "oom_kill")
 
@@ -107,9 +107,19 @@ def is_killed_whole(root: str = ROOT, membership: str = MEMBERSHIP) -> bool:
     return any(_number(os.path.join(folder, "memory.oom.group")) for folder in folders)
 
 
+def kernel_text(path: str) -> str:
+    """Return a file of /proc or /sys, or "" if it cannot be read, as after its process's exit."""
+    try:
+        # Unlike `open`, this passes no hook of an attached job, and builds no buffers.
+        with io.FileIO(path) as file:
+            return file.readall().decode("ascii", "replace")
+    except OSError:
+        return ""
+
+
 def _groups(root: str, membership: str) -> dict[str, tuple[str, str]]:
     """Return the mount point and group path of each controller."""
-    return _parse_groups(root, _text(membership))
+    return _parse_groups(root, kernel_text(membership))
 
 
 @functools.lru_cache(4)
@@ -185,7 +195,7 @@ def _used_bytes(folder: str) -> int | None:
 
 
 def _processors(folder: str) -> float | None:
-    words = _text(os.path.join(folder, "cpu.max")).split()
+    words = kernel_text(os.path.join(folder, "cpu.max")).split()
     quota = (
         int(words[0])
         if len(words) == 2 and words[0].isdigit()
@@ -196,7 +206,7 @@ def _processors(folder: str) -> float | None:
         if len(words) == 2 and words[1].isdigit()
         else _number(os.path.join(folder, "cpu.cfs_period_us"))
     )
-    return quota / period if quota and period and quota > 0 else None
+    return quota / period if quota and period else None
 
 
 def _processes(folder: str) -> int | None:
@@ -206,26 +216,10 @@ def _processes(folder: str) -> int | None:
 
 
 def _number(path: str) -> int | None:
-    text = _text(path).strip()
-    try:
-        number = int(text)
-    except ValueError:  # "max", or no such file
-        return None
-    return None if number >= _NO_LIMIT else number
+    text = kernel_text(path).strip()  # it may be "max", or -1
+    return int(text) if text.isdigit() and int(text) < _NO_LIMIT else None
 
 
 def _field(path: str, name: str) -> int:
-    for line in _text(path).splitlines():
-        words = line.split()
-        if len(words) == 2 and words[0] == name and words[1].isdigit():
-            return int(words[1])
-    return 0
-
-
-def _text(path: str) -> str:
-    try:
-        # Unlike `open`, this passes no hook of an attached job, and builds no buffers.
-        with io.FileIO(path) as file:
-            return file.read(1 << 16).decode("ascii", "replace")
-    except OSError:
-        return ""
+    found = re.search(rf"(?m)^{name} +(\d+)$", kernel_text(path))
+    return int(found[1]) if found else 0

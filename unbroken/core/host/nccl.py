@@ -31,13 +31,17 @@ class Rdma(NamedTuple):
     has_failover: bool
 
 
+def adapters() -> list[str]:
+    """Return the names of this host's RDMA adapters, such as "mlx5_0"."""
+    try:
+        return sorted(os.listdir(ADAPTERS))
+    except OSError:
+        return []
+
+
 def rdma() -> Rdma | None:
     """Return the settings of this process, or None if NCCL would use TCP."""
-    try:
-        has_adapter = bool(os.listdir(ADAPTERS))
-    except OSError:
-        has_adapter = False
-    if not has_adapter or _number("NCCL_IB_DISABLE", 0):
+    if not adapters() or _number("NCCL_IB_DISABLE", 0):
         return None
     exponent = _number("NCCL_IB_TIMEOUT", DEFAULT_TIMEOUT)
     try_s = TIMEOUT_UNIT_S * 2**exponent if 0 < exponent < 32 else math.inf

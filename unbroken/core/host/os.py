@@ -10,6 +10,7 @@ import faulthandler
 import fcntl
 import glob
 import os
+import re
 import resource
 import select
 import signal
@@ -24,7 +25,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from unbroken.compat.python import module_flags
-from unbroken.core.host.cgroups import memory_limits
+from unbroken.core.host.cgroups import kernel_text, memory_limits
 from unbroken.core.log import on_own_line
 from unbroken.core.ports import environment
 
@@ -68,7 +69,8 @@ _AT_STATX_FORCE_SYNC = 0x2000
 _STATX_BASIC_STATS = 0x7FF
 _STATX_BYTES = 256
 _STATX_BTIME = 0x800
-_STATX_BTIME_OFFSET = 80
+_STATX_BIRTH = struct.Struct("=I76xqI")  # `stx_mask` and `stx_btime`
+_AT_SYMLINK_NOFOLLOW = 0x100
 _SPLICE_F_NONBLOCK = 2
 _UFFD_USER_MODE_ONLY = 1  # needs no privilege
 
@@ -130,11 +132,7 @@ def parent_pid() -> int:
 
 def boot_id() -> str:
     """Return the id of this boot of the host. Process ids are only comparable within one boot."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as f:
-            return f.read().strip()
-    except OSError:
-        return "unknown"
+    return kernel_text("/proc/sys/kernel/random/boot_id").strip() or "unknown"
 
 
 def process_table() -> str:
@@ -161,11 +159,7 @@ def stat_fields(pid: int, *, main_thread: bool = False) -> list[str]:
     psutil hides the flags and the exit status. `is_alive` also uses this, to need no import.
     """
     folder = f"/proc/{pid}/task/{pid}" if main_thread else f"/proc/{pid}"
-    try:
-        with open(f"{folder}/stat", encoding="ascii", errors="replace") as f:
-            return f.read().rpartition(")")[2].split()
-    except OSError:
-        return []
+    return kernel_text(f"{folder}/stat").rpartition(")")[2].split()
 
 
 def proc_fields(path: str) -> dict[str, str]:
@@ -203,16 +197,9 @@ def descendants(pid: int) -> list[int]:
     Processes that exit during the call may be missing. psutil's `children` reads every process of
     the host, which is too slow for the hang watchdog.
     """
-    found: list[int] = []
-    for task in glob.glob(f"/proc/{pid}/task/*/children"):
-        try:
-            with open(task, encoding="ascii") as f:
-                children = [int(child) for child in f.read().split()]
-        except OSError:
-            continue
-        for child in children:
-            found += [child, *descendants(child)]
-    return found
+    lists = map(kernel_text, glob.glob(f"/proc/{pid}/task/*/children"))
+    children = [int(child) for listed in lists for child in listed.split()]
+    return [one for child in children for one in (child, *descendants(child))]
 
 
 def in_groups(groups: Container[int]) -> set[int]:
@@ -512,15 +499,9 @@ def host_memory_bytes() -> tuple[int, int]:
 
     psutil's `virtual_memory` raises at a line such as "ShadowCallStack:10373888 kB" of ARM hosts.
     """
-    found = {"MemTotal": 1 << 62, "MemAvailable": 1 << 62}
-    with open("/proc/meminfo", encoding="ascii") as f:
-        for line in f:
-            name, _, rest = line.partition(":")
-            if name in found:
-                found[name] = int(rest.split()[0]) * 1024
-            if name == "MemAvailable":  # the third of 50 lines
-                break
-    return found["MemTotal"], found["MemAvailable"]
+    found = dict(re.findall(r"Mem(Total|Available): *(\d+) kB", kernel_text("/proc/meminfo")))
+    total, available = (1024 * int(found.get(name, 1 << 52)) for name in ("Total", "Available"))
+    return total, available
 
 
 class LocksUnsupported(OSError):
@@ -622,28 +603,26 @@ def refresh_attributes(fd: int) -> bool:
 
     Returns False if that has failed, as in a container that forbids `statx`.
     """
-    flags = _AT_EMPTY_PATH | _AT_STATX_FORCE_SYNC
-    result = ctypes.create_string_buffer(_STATX_BYTES)
-    try:
-        _system_call("statx", fd, b"", flags, _STATX_BASIC_STATS, result)
-    except (OSError, AttributeError):  # an old C library has no wrapper
-        return False
-    return True
+    return _statx(fd, "", _AT_EMPTY_PATH | _AT_STATX_FORCE_SYNC, _STATX_BASIC_STATS) is not None
 
 
 def birth_time_ns(path: str) -> int:
     """Return when a file, a folder or a link was created, or 0 if the system does not say."""
-    at_working_directory, no_follow = -100, 0x100
+    result = _statx(AT_FDCWD, path, _AT_SYMLINK_NOFOLLOW, _STATX_BTIME)
+    if result is None:
+        return 0
+    mask, seconds, nanoseconds = _STATX_BIRTH.unpack_from(result)
+    return seconds * 10**9 + nanoseconds if mask & _STATX_BTIME else 0
+
+
+def _statx(fd: int, path: str, flags: int, mask: int) -> bytes | None:
+    """Return a `struct statx`, or None if the call fails."""
     result = ctypes.create_string_buffer(_STATX_BYTES)
     try:
-        name = os.fsencode(path)
-        _system_call("statx", at_working_directory, name, no_follow, _STATX_BTIME, result)
+        _system_call("statx", fd, os.fsencode(path), flags, mask, result)
     except (OSError, AttributeError):  # an old C library has no wrapper
-        return 0
-    if not ctypes.c_uint32.from_buffer(result).value & _STATX_BTIME:
-        return 0
-    seconds = ctypes.c_int64.from_buffer(result, _STATX_BTIME_OFFSET).value
-    return seconds * 10**9 + ctypes.c_uint32.from_buffer(result, _STATX_BTIME_OFFSET + 8).value
+        return None
+    return result.raw
 
 
 def peek_at_pipe(fd: int, max_bytes: int) -> bytes:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 import psutil
 
+from unbroken.core.host.cgroups import kernel_text
 from unbroken.core.host.os import proc_fields, stat_fields
 from unbroken.core.host.traffic import growth, tcp_bytes
 
@@ -126,8 +127,4 @@ def waits_for_file_server(pid: int) -> bool:
 
     A hard mount gives no error during an outage. psutil does not show where a thread waits.
     """
-    try:
-        with open(f"/proc/{pid}/wchan", encoding="ascii", errors="replace") as file:
-            return bool(_FILE_SERVER.search(file.read()))
-    except OSError:
-        return False
+    return bool(_FILE_SERVER.search(kernel_text(f"/proc/{pid}/wchan")))

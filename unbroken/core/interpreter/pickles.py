@@ -11,6 +11,7 @@ refused.
 
 from __future__ import annotations
 
+import itertools
 import pickletools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -69,11 +70,7 @@ class Elsewhere:
     id: Any
 
 
-class _Mark:
-    pass
-
-
-_MARK: Any = _Mark()
+_MARK: Any = object()
 _CONSTANT = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False}
 _EMPTY: dict[str, Callable[[], Any]] = {
     "EMPTY_TUPLE": tuple,
@@ -113,7 +110,7 @@ class _Machine:
             self._memo[len(self._memo)] = self._top()
         elif name in ("BINGET", "LONG_BINGET", "GET"):
             stack.append(self._memo[argument])
-        elif name not in ("PROTO", "FRAME"):
+        elif name not in ("PROTO", "FRAME", "STOP"):
             self._other(name, argument)
 
     def _other(self, name: str, argument: Any) -> None:
@@ -142,12 +139,6 @@ class _Machine:
                 self._set(_in_pairs(self._since_mark()))
             case "POP":
                 self._pop()
-            case _:
-                self._make(name, argument)
-
-    def _make(self, name: str, argument: Any) -> None:
-        stack = self.stack
-        match name:
             case "GLOBAL":
                 stack.append(Global(_spelled(*argument.split(" ", 1))))
             case "STACK_GLOBAL":
@@ -192,13 +183,12 @@ class _Machine:
 
     def _since_mark(self) -> list[Any]:
         values: list[Any] = []
-        while True:
-            if not self.stack:
-                raise self._damaged("a mark is missing")
-            value = self.stack.pop()
-            if value is _MARK:
-                return values[::-1]
-            values.append(value)
+        while self.stack and self.stack[-1] is not _MARK:
+            values.append(self.stack.pop())
+        if not self.stack:
+            raise self._damaged("a mark is missing")
+        self.stack.pop()
+        return values[::-1]
 
     def _extend(self, values: list[Any]) -> None:
         target = self._top()
@@ -226,13 +216,11 @@ def describe_pickle(data: bytes, path: str) -> Any:
     """Parse a pickle into a description, at about 3 us per opcode and with memory proportional to
     `data`. Raises Damaged.
     """
-    machine, is_whole = _Machine(path), False
+    machine = _Machine(path)
     try:
+        # `genops` ends after STOP, and raises ValueError if there is none.
         for opcode, argument, _ in pickletools.genops(data):
-            if opcode.name == "STOP":
-                is_whole = True
-            else:
-                machine.step(opcode.name, argument)
+            machine.step(opcode.name, argument)
     except (
         ValueError,
         KeyError,
@@ -243,7 +231,7 @@ def describe_pickle(data: bytes, path: str) -> Any:
         TypeError,
     ) as error:
         raise Damaged(path, f"is not a valid pickle: {error}") from error
-    if not is_whole or len(machine.stack) != 1 or machine.stack[0] is _MARK:
+    if len(machine.stack) != 1 or machine.stack[0] is _MARK:
         raise Damaged(path, "is not a valid pickle: it has no valid end")
     _require_small(machine.stack[0], path)
     return machine.stack[0]
@@ -253,18 +241,12 @@ def inner(value: Any) -> Iterator[Any]:
     """Yield a description's direct children."""
     if isinstance(value, list | tuple):
         yield from value
-    elif isinstance(value, Table):
-        for pair in value.pairs:
-            yield from pair
-    elif isinstance(value, Made):
-        yield value.kind
-        yield value.args
-        yield value.state
-        yield from value.items
-        for pair in value.pairs:
-            yield from pair
     elif isinstance(value, Elsewhere):
         yield value.id
+    elif isinstance(value, Made):
+        yield from (value.kind, value.args, value.state, *value.items)
+    if isinstance(value, Table | Made):
+        yield from itertools.chain.from_iterable(value.pairs)
 
 
 def everything(value: Any) -> Iterator[Any]:

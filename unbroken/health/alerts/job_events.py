@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.copy_failure import CopyFailure
+from unbroken.core.readable.amounts import counted
 from unbroken.diagnosis.causes import Cause
 from unbroken.health.alerts.delivery import Destination
 from unbroken.health.alerts.outbox import notify
@@ -71,7 +72,7 @@ class RecoveryAlerts:
     def resumed(self, run: str | None, step: int | None) -> None:
         """Send the alert. `step` is the one from which the workers have resumed, if known."""
         assert self._cause is not None
-        text = f"Recovered after {restarts_text(self._num_restarts)}"
+        text = f"Recovered after {counted(self._num_restarts, 'restart')}"
         if step is not None:
             text += f", and resumed from step {step:,}"
         label = "The cause" if self._num_restarts == 1 else "The last cause"
@@ -81,8 +82,3 @@ class RecoveryAlerts:
         self._cause = None
         self._num_restarts = 0
         self._told_s = self._clock.monotonic()
-
-
-def restarts_text(count: int) -> str:
-    """Return "1 restart" or "N restarts"."""
-    return "1 restart" if count == 1 else f"{count} restarts"

@@ -53,7 +53,7 @@ class Service:
 
     def post(self, url: str, text: str, secret: str | None, now_s: float) -> Post:
         """Return the request that shows `text`, which `message_text` has made."""
-        raise NotImplementedError
+        return Post(url, {"msgtype": "text", "text": {"content": text}})
 
     def is_accepted(self, answer: Any) -> bool:
         """Return True if the body of an answer with HTTP status 200 confirms the message."""
@@ -156,19 +156,17 @@ class DingTalk(Service):
             url = _with_query(
                 url, timestamp=timestamp, sign=_sign(secret, f"{timestamp}\n{secret}")
             )
-        return Post(url, {"msgtype": "text", "text": {"content": text}})
+        return super().post(url, text, secret, now_s)
 
 
 class WeCom(Service):
+    """WeCom has no signature."""
+
     """A group's robot."""
 
     name = "WeCom"
     address = r"qyapi\.weixin\.qq\.com/cgi-bin/webhook/send$"
     busy_codes = (-1, 45009)
-
-    def post(self, url: str, text: str, secret: str | None, now_s: float) -> Post:
-        """WeCom has no signature."""
-        return Post(url, {"msgtype": "text", "text": {"content": text}})
 
 
 SERVICES = {

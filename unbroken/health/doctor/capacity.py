@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 
 from msgspec import Struct
@@ -38,7 +39,7 @@ def look_around(directory: str, held_bytes: int) -> Capacity:
         available_bytes=available_memory_bytes(),
         held_bytes=held_bytes,
         free_bytes=free_bytes,
-        stored_bytes=_stored_bytes(directory),
+        stored_bytes=folder_bytes(os.path.join(directory, "packs")) or 0,
     )
 
 
@@ -60,12 +61,14 @@ def space(path: str) -> tuple[int, int, int | None]:
     )
 
 
-def _stored_bytes(directory: str) -> int:
-    total = 0
-    for folder, _, names in os.walk(os.path.join(directory, "packs")):
+def folder_bytes(directory: str) -> int | None:
+    """Add up a folder's files, with hard links once. None if it is no folder, as for a bucket."""
+    if not os.path.isdir(directory):
+        return None
+    sizes = {}
+    for folder, _, names in os.walk(directory):
         for name in names:
-            try:
-                total += os.lstat(os.path.join(folder, name)).st_size
-            except FileNotFoundError:  # pruned meanwhile
-                continue
-    return total
+            with contextlib.suppress(OSError):  # the agent may still be removing old checkpoints
+                status = os.lstat(os.path.join(folder, name))
+                sizes[status.st_ino or (folder, name)] = status.st_size
+    return sum(sizes.values())

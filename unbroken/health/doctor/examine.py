@@ -12,8 +12,9 @@ from importlib.util import find_spec
 from msgspec import Struct
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.host.cgroups import limits
+from unbroken.core.host.cgroups import kernel_text, limits
 from unbroken.core.host.mounts import file_system
+from unbroken.core.host.nccl import adapters
 from unbroken.core.host.os import available_memory_bytes, host_memory_bytes, hostname
 from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.limits import KEEP_NEWEST
@@ -82,9 +83,11 @@ def _limits() -> list[Finding]:
         checks.open_files(probes.limit(resource.RLIMIT_NOFILE)),
         checks.file_size(probes.limit(resource.RLIMIT_FSIZE)),
         checks.address_space(probes.limit(resource.RLIMIT_AS)),
-        checks.locked_memory(probes.limit(resource.RLIMIT_MEMLOCK), probes.fabrics()),
+        checks.locked_memory(probes.limit(resource.RLIMIT_MEMLOCK), adapters()),
         checks.processes(probes.limit(resource.RLIMIT_NPROC), limits().processes_free),
-        checks.core_dumps(probes.limit(resource.RLIMIT_CORE), probes.core_pattern()),
+        checks.core_dumps(
+            probes.limit(resource.RLIMIT_CORE), kernel_text("/proc/sys/kernel/core_pattern").strip()
+        ),
         checks.signals(*probes.signal_sets()),
     ]
 

@@ -22,8 +22,10 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.host.os import LocksUnsupported, memory_file, proc_fields, publish, try_lock
+from unbroken.core.interpreter.floors import installed
 from unbroken.core.launch.preload import ONE_THREAD, Warmed
 from unbroken.core.ports import Clock, unix_time, whole_environment
+from unbroken.health.files import opened
 from unbroken.store.tiers.direct import BLOCK_BYTES, BlockWriter
 
 PACKAGES = ("torch", "numpy", "blake3", "msgspec", "rich", "setproctitle", "typer")
@@ -34,6 +36,7 @@ MAX_TRIAL_SHARE = 0.1
 """Fraction of the free space that the write test may use."""
 
 NUM_SYNCS = 5
+_WRITING = os.O_WRONLY | os.O_NOFOLLOW
 WARM_UP_TIMEOUT_S = 120.0
 WARM_UP = (
     "import sys, msgspec; from unbroken.worker.forkserver.server import preload; "
@@ -57,13 +60,7 @@ class Trial(Struct, frozen=True, kw_only=True):
 
 def versions() -> dict[str, str | None]:
     """Installed versions, without importing anything."""
-    found: dict[str, str | None] = {}
-    for name in PACKAGES:
-        try:
-            found[name] = importlib.metadata.version(name)
-        except importlib.metadata.PackageNotFoundError:
-            found[name] = None
-    return found
+    return {name: installed(name) for name in PACKAGES}
 
 
 def gpus() -> tuple[list[str], str, str | None] | None:
@@ -81,10 +78,10 @@ def gpus() -> tuple[list[str], str, str | None] | None:
     return None
 
 
-def limit(kind: int, scale: int = 1) -> int | None:
+def limit(kind: int) -> int | None:
     """A soft limit of this process, None if there is none."""
     soft, _ = resource.getrlimit(kind)
-    return None if soft == resource.RLIM_INFINITY else soft * scale
+    return None if soft == resource.RLIM_INFINITY else soft
 
 
 def signal_sets() -> tuple[list[str], list[str]]:
@@ -95,23 +92,6 @@ def signal_sets() -> tuple[list[str], list[str]]:
         for kind in ("SigBlk", "SigIgn")
     )
     return blocked, ignored
-
-
-def core_pattern() -> str:
-    """Where the kernel puts core dumps."""
-    try:
-        with open("/proc/sys/kernel/core_pattern", encoding="utf-8", errors="replace") as file:
-            return file.readline().strip()
-    except OSError:
-        return ""
-
-
-def fabrics() -> list[str]:
-    """InfiniBand and RoCE devices."""
-    try:
-        return sorted(os.listdir("/sys/class/infiniband"))
-    except OSError:
-        return []
 
 
 def shared_memory() -> tuple[int | None, int]:
@@ -126,15 +106,10 @@ def shared_memory() -> tuple[int | None, int]:
 def try_memory_file() -> str:
     """Make, seal and map a memory file as the agent does. Returns an error or ""."""
     try:
-        fd = memory_file("unbroken-doctor", mmap.PAGESIZE)
+        with open(memory_file("unbroken-doctor", mmap.PAGESIZE), "rb") as file:
+            mmap.mmap(file.fileno(), mmap.PAGESIZE).close()
     except OSError as error:
         return f"{type(error).__name__}: {error}"
-    try:
-        mmap.mmap(fd, mmap.PAGESIZE).close()
-    except OSError as error:
-        return f"{type(error).__name__}: {error}"
-    finally:
-        os.close(fd)
     return ""
 
 
@@ -188,10 +163,10 @@ def try_writing(folder: str, clock: Clock, free_bytes: int) -> Trial:
     """Write, sync and link temporary files as the store does. OSError if that cannot be done."""
     num_bytes = min(TRIAL_BYTES, int(free_bytes * MAX_TRIAL_SHARE)) // BLOCK_BYTES * BLOCK_BYTES
     with _temporary(folder) as path:
-        with _opened(path, os.O_CREAT | os.O_EXCL) as fd:
+        with opened(path, _WRITING | os.O_CREAT | os.O_EXCL, 0o600) as fd:
             ahead_s = os.fstat(fd).st_mtime - unix_time(clock)
             direct, bytes_per_s = _write(fd, num_bytes, clock)
-        with _opened(path, os.O_APPEND) as fd:
+        with opened(path, _WRITING | os.O_APPEND) as fd:
             sync_s = sorted(_sync(fd, clock) for _ in range(NUM_SYNCS))[NUM_SYNCS // 2]
             has_locks = _has_locks(fd)
         return Trial(
@@ -202,15 +177,6 @@ def try_writing(folder: str, clock: Clock, free_bytes: int) -> Trial:
             has_locks=has_locks,
             ahead_s=ahead_s,
         )
-
-
-@contextmanager
-def _opened(path: str, flags: int) -> Iterator[int]:
-    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW | flags, 0o600)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
 
 
 @contextmanager
@@ -258,7 +224,7 @@ def _link(path: str) -> str:
     """Publish a file twice under one name. Return "" if only the second try is refused."""
     try:
         publish(path, f"{path}-link")
-        with _opened(path, os.O_CREAT):  # it is gone if it was renamed
+        with opened(path, _WRITING | os.O_CREAT, 0o600):  # it is gone if it was renamed
             publish(path, f"{path}-link")
     except FileExistsError:
         return ""
