@@ -45,6 +45,7 @@ def placement(
     own = {
         "node": f"host{index}",
         "ranks": (index,),
+        "first_ranks": tuple(range(num_nodes)),
         "scratch": f"{run}.{index}",
         "folder": str(run),
         "run": (str(run), "main", index),

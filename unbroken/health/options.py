@@ -216,6 +216,7 @@ class Placement(Struct, frozen=True, kw_only=True):
         launcher: The launcher's id.
         index: -1 while the node has no ranks.
         min_nodes: None if the job has a fixed size and takes no spare.
+        first_ranks: The first rank of each node, by index. Nodes may differ in size.
         master: The address of node 0.
         scratch, link: The launcher's temporary directory and its socket.
         folder: The run's location, which spares know too.
@@ -230,6 +231,7 @@ class Placement(Struct, frozen=True, kw_only=True):
     num_nodes: int
     min_nodes: int | None = None
     ranks: tuple[int, ...]
+    first_ranks: tuple[int, ...] = ()
     master: str
     scratch: str
     link: str = ""

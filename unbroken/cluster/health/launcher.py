@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from unbroken.cluster.health.drainer import Standing
@@ -78,6 +79,7 @@ class _Locator:
             num_nodes=size,
             min_nodes=min_nodes,
             ranks=tuple(ranks),
+            first_ranks=tuple(accumulate((one.workers for one in job.members[:-1]), initial=0)),
             master=master,
             scratch=os.path.dirname(self._links.path),
             link=self._links.path,

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
+from bisect import bisect
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -213,7 +214,7 @@ class NodeMonitor:
         )
         if status is not None and (rank := status.facts.get("copies_from")) is not None:
             # The link to that node is probed too.
-            self._source = rank // len(self._placement.ranks)
+            self._source = bisect(self._placement.first_ranks, rank) - 1
         self._report = replace(
             self._report, rank_times=rank_times, links=self._prober.links if self._prober else []
         )

@@ -45,8 +45,8 @@ from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.rules import Rules
 from unbroken.cluster.leader.seating import (
     assign,
+    can_start_anew,
     forget_old_moves,
-    not_evicted,
     room_of,
     spares_for,
 )
@@ -335,15 +335,10 @@ class Membership:
         verdict = self._judge(failure, waiting)
         members = roster.members | spares_for(roster, lost_nodes, waiting)
         absent = [index for index in lost_nodes if members[index] is roster.members[index]]
-        seated = set(members.values())
-        has_unused_node = any(
-            not node.state.drain and node not in seated for node in not_evicted(roster, waiting)
-        )
-        can_shrink = len(members) - len(absent) >= roster.min_nodes and roster.knows_spares
         # No spare can take over the ranks of the `absent` nodes as they are. A full restart gives
-        # out the ranks anew, so it can shrink the job, and may have a use for a node of another
-        # size or one that was set aside. The survivors wait for a new node only if neither applies.
-        must_restart_all = bool(absent) and (has_unused_node or can_shrink)
+        # out the ranks anew, so it can shrink the job, or use a node of another size or one that
+        # was set aside. If the job could not start that way either, the survivors wait for a node.
+        must_restart_all = bool(absent) and can_start_anew(roster, waiting)
         must_pause = verdict.outage is not None and verdict.outage.pause_s > 0
         if (
             verdict.decision != "restart"

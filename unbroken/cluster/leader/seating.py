@@ -6,6 +6,7 @@ nodes 0 and 2 stay as they are, and a spare takes index 1.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable
 
 from msgspec.structs import replace
@@ -46,6 +47,14 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
         if chosen := next((node for node in others if _fits(roster, node, index)), None):
             others.remove(chosen)
             roster.members[index] = chosen
+
+
+def can_start_anew(roster: Roster, waiting: list[Node]) -> bool:
+    """Return True if a restart of all workers would find enough nodes, without a drained spare."""
+    trial = copy.copy(roster)
+    assign(trial, [node for node in waiting if not node.state.drain])
+    count = len(trial.members)
+    return count == roster.rules.max_nodes or (count >= roster.min_nodes and roster.knows_spares)
 
 
 def _fits(roster: Roster, node: Node, index: int) -> bool:
