@@ -20,8 +20,13 @@ import pandas as pd
 from scipy.special import expit
 
 from unbroken.health.learning.dataset import KEYS, Dataset, onsets
-from unbroken.health.learning.model import evaluate, fit_trees, out_of_fold_margins, train
-from unbroken.health.learning.scoring import score_alarms
+from unbroken.health.learning.model import (
+    evaluate,
+    fit_trees,
+    out_of_fold_margins,
+    score_alarms,
+    train,
+)
 
 REPORTED_F1 = {"bank": 0.70, "row": 0.78, "col": 0.79}
 NEGATIVES_PER_POSITIVE = 20

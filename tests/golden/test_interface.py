@@ -365,7 +365,7 @@ PRINTED_RECORDS = {
     "demo --policy": "unbroken.cli.demo.policies.PolicyDemoResult",
     "leave": "unbroken.cli.leave.OwnCheckpoint",
     "doctor": "unbroken.health.doctor.examine.Report",
-    "health evaluate": "unbroken.health.learning.scoring.Score",
+    "health evaluate": "unbroken.health.learning.model.Score",
     "materialize": "unbroken.cluster.materialize.Materialized",
     "selftest": "unbroken.cli.selftest.main.SelfTestResult",
     "preflight": "unbroken.health.job.preflight.Preflight",

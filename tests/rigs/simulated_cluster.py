@@ -14,7 +14,7 @@ from unbroken.agent.last_commit import GATHER_S
 from unbroken.cluster.launcher import spare
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor
-from unbroken.cluster.leader.lease_finder import LeaseFinder
+from unbroken.cluster.leader.election import LeaseFinder
 from unbroken.core.host.mounts import mounts
 from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.ports import unix_time

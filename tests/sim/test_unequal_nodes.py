@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.rigs.simulated_job import simulated, ticks
 from tests.rigs.virtual_job import VirtualJob
 from unbroken.cluster.health import monitor
-from unbroken.cluster.health.launcher import _Locator
+from unbroken.cluster.health.supervisor import _Locator
 from unbroken.core.ports import SystemClock
 from unbroken.health.network.prober import Prober
 from unbroken.health.options import HealthOptions

@@ -29,7 +29,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.core.readable.amounts import abbreviate
 
 if TYPE_CHECKING:
-    from unbroken.health.learning.scoring import Score
+    from unbroken.health.learning.model import Score
     from unbroken.health.report import Report
 
 app = typer.Typer()

@@ -23,7 +23,7 @@ from unbroken.core.host.keyboard import Keyboard
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import print_refusal
 from unbroken.core.ports import SystemClock, unix_time
-from unbroken.core.readable.stops import describe_stop
+from unbroken.core.scheduler.scheduler_job import describe_stop
 from unbroken.diagnosis.causes import refusal_of
 from unbroken.planner.quantities import duration
 

@@ -1,4 +1,5 @@
-"""Send an alert to `health_notify` when a launch has finished, stopped or failed.
+"""Tell `health_notify` when a launch has finished, stopped or failed, and the journal why it has
+given up.
 
 Only node 0 sends it. The text is, for example, "Finished after 2:03:10."
 """
@@ -8,14 +9,21 @@ from __future__ import annotations
 import contextlib
 import os
 
+import msgspec
+
+from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.outcome import Outcome
+from unbroken.core.errors import NoCheckpoint, Refused
+from unbroken.core.journal.events import GAVE_UP
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.options.settings import in_force
-from unbroken.core.ports import SystemClock, environment
+from unbroken.core.ports import Clock, SystemClock, environment
 from unbroken.core.readable.amounts import counted
+from unbroken.diagnosis.causes import GiveUpReport
 from unbroken.health.alerts.delivery import Destination
 from unbroken.health.alerts.job_events import event_alert
 from unbroken.health.alerts.outbox import flush, notify
+from unbroken.health.job.alerts import Alert
 from unbroken.health.options import HealthOptions, health_options
 from unbroken.launch_options import LAUNCH
 
@@ -70,7 +78,7 @@ def options_in_force() -> HealthOptions | None:
 
 
 def describe_end(outcome: Outcome, elapsed_s: float) -> tuple[str, str] | None:
-    """Return the event and the text for a launch's end, or None if `giving_up` has alerted."""
+    """Return the event and the text for a launch's end, or None if `announce` has alerted."""
     minutes, seconds = divmod(round(elapsed_s), 60)
     hours, minutes = divmod(minutes, 60)
     after = f"after {hours}:{minutes:02}:{seconds:02}"
@@ -83,3 +91,28 @@ def describe_end(outcome: Outcome, elapsed_s: float) -> tuple[str, str] | None:
     if outcome.gave_up is None:
         return "failed", f"Ended with exit code {outcome.exit_code} {after}: {outcome.reason}"
     return None
+
+
+def announce(
+    gave_up: GiveUpReport,
+    exit_code: int,
+    monitor: ProgressMonitor,
+    target: Destination | None,
+    clock: Clock,
+) -> None:
+    """Journal that the launcher has given up, and send an alert to `target` (`health_notify`).
+
+    Call on one node, while the agent still runs.
+    """
+    facts = msgspec.to_builtins(gave_up)
+    # After these exit codes the run may belong to another job, so its journal is left alone.
+    if exit_code not in (NoCheckpoint.exit_code, Refused.exit_code):
+        monitor.note(GAVE_UP, {"end": clock.monotonic()}, facts)
+    if target:
+        nodes = [gave_up.cause.node] if gave_up.cause and gave_up.cause.node else []
+        alert = Alert(f"{gave_up.text} {gave_up.remedy}".strip(), "failing", nodes, snapshot=False)
+        notify(
+            target,
+            msgspec.to_builtins(alert)
+            | {"gave_up": facts, "time": clock.utc(), "run": monitor.directory},
+        )

@@ -14,11 +14,10 @@ from unbroken.agent.warm import cancel_warm
 from unbroken.cluster.attached.service import AttachedCommand
 from unbroken.cluster.attached.state import Verdict
 from unbroken.cluster.dashboard import DashboardSupervisor, cost_flags
+from unbroken.cluster.end_alert import announce
 from unbroken.cluster.exit_status import EndFacts, ExitStatus, exit_status
 from unbroken.cluster.flags.command import Command, as_node
-from unbroken.cluster.giving_up import announce
-from unbroken.cluster.health.launcher import supervise_health
-from unbroken.cluster.health.supervisor import HealthSupervisor
+from unbroken.cluster.health.supervisor import HealthSupervisor, supervise_health
 from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.launcher.signals import Interrupted
 from unbroken.cluster.launcher.surroundings import Surroundings
@@ -36,8 +35,7 @@ from unbroken.cluster.pool.forked import ForkServer
 from unbroken.cluster.pool.given_ranks import CopyPool
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.links import WorkerLinks
-from unbroken.cluster.pool.tasks import TaskPool
-from unbroken.cluster.pool.workers import Setup, WorkerPool
+from unbroken.cluster.pool.workers import Setup, TaskPool, WorkerPool
 from unbroken.cluster.requeue import requeue
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.launch.trial import trial_in_force

@@ -2,6 +2,9 @@
 
 A `Strategy` is a policy with its best interval, its number of spares and its cost. `ettr` is the
 share of the wall time spent on steps that are kept.
+
+The spares are the *pool*. A spare's GPUs are idle, but without a spare the job's GPUs are idle
+until a node is repaired.
 """
 
 from __future__ import annotations
@@ -14,13 +17,12 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from unbroken.core.limits import KEEP_NEWEST, NUM_SLOTS
-from unbroken.planner.faults import job_down_shares
+from unbroken.planner.faults import job_down_shares, pool_size
 from unbroken.planner.formulas import ETTR_FORMULA, HOUR_S, best_interval_s, expected_ettr
 from unbroken.planner.policies import NEED_REPLICAS, POLICIES, Policy, policy_for
 from unbroken.planner.quantities import Money
 from unbroken.planner.sanity import plan_warnings
 from unbroken.planner.scenario import Scenario
-from unbroken.planner.spares import choose_spares, waiting_shares
 
 FORMULAS = (
     "rate = nodes * failure_rate * (1 - recall) + crashes",
@@ -294,3 +296,44 @@ def _command(
                 f"join_timeout={math.ceil(min(max(scenario.wall_s, HOUR_S), _MAX_JOIN_S))}"
             )
     return " ".join([*words, program])
+
+
+def choose_spares(
+    scenario: Scenario, policy: Policy, shares: NDArray[np.float64], ettr: float
+) -> int:
+    """Return the pool with which the fewest GPUs are idle, unless the scenario gives its size or
+    coverage.
+
+    Args:
+        scenario: The job.
+        policy: Decides whether the job continues while it is short of nodes.
+        shares: The share of the time for which 0, 1, 2, ... nodes are in repair.
+        ettr: The job's ETTR while it has all its nodes.
+    """
+    if scenario.spares >= 0:
+        return scenario.spares
+    if scenario.sources.get("spare_coverage") == "given":
+        return pool_size(shares, scenario.spare_coverage)
+    idle_gpus = (
+        scenario.gpus * ettr * waiting_shares(scenario, policy, shares)
+        + np.arange(len(shares)) * scenario.gpus_per_node
+    )
+    return int(np.argmin(idle_gpus))
+
+
+def waiting_shares(
+    scenario: Scenario, policy: Policy, shares: NDArray[np.float64]
+) -> NDArray[np.float64]:
+    """Return, for each pool from 0 to the most nodes ever down, the share of the job's capacity
+    that waits for a repair.
+    """
+    short = np.arange(len(shares))
+    if policy.continues:
+        stopped = np.minimum(
+            1.0, np.ceil(short * scenario.replicas / scenario.nodes) / scenario.replicas
+        )
+    else:
+        stopped = np.minimum(1.0, short)
+    # With p spares and p + k nodes down, the job lacks k nodes. Element p is therefore the sum over
+    # k of shares[p + k] * stopped[k].
+    return np.correlate(shares, stopped, "full")[len(shares) - 1 :].clip(0, 1)

@@ -13,8 +13,7 @@ from msgspec import Struct
 
 from unbroken.core.journal.records import EventRecord
 from unbroken.core.protocol.vector_clock import ClockEntry
-from unbroken.health.job.readings import Readings
-from unbroken.health.job.reports import JobHealth
+from unbroken.health.job.reports import JobHealth, Readings
 from unbroken.health.network.links import Link
 from unbroken.health.records import Finding
 from unbroken.planner.formulas import HOUR_S

@@ -28,7 +28,7 @@ from unbroken.core.launch.preload import server_environment
 
 ROOM_FOR_TITLES = 4096
 """Padding, so that process titles overwrite the command line and not the environment, which
-`orphans.py` reads.
+`end_strays` reads.
 """
 
 SERVER_CODE = (

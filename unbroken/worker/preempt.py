@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, NoReturn
 from unbroken.core.host.os import die_with_parent
 from unbroken.core.log import on_own_line
 from unbroken.core.ports import Clock, environment, stop_signals
-from unbroken.core.readable.stops import describe_stop
+from unbroken.core.scheduler.scheduler_job import describe_stop
 from unbroken.diagnosis.handlers import awaits_interrupt
 from unbroken.diagnosis.ranks import name_ranks
 from unbroken.worker.link import (

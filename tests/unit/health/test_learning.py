@@ -13,8 +13,14 @@ from typer.testing import CliRunner
 from unbroken.cli.health import app
 from unbroken.core.ports import SystemClock
 from unbroken.health.learning.dataset import Dataset, load_dataset
-from unbroken.health.learning.model import Model, RiskEstimator, calibrate, evaluate, train
-from unbroken.health.learning.scoring import score_alarms
+from unbroken.health.learning.model import (
+    Model,
+    RiskEstimator,
+    calibrate,
+    evaluate,
+    score_alarms,
+    train,
+)
 from unbroken.health.learning.tables import read_table
 from unbroken.health.monitor import Monitor
 from unbroken.health.predictor import Predictor

@@ -15,8 +15,7 @@ from unbroken.cluster.health.reviewer import Reviewer
 from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.ports import SystemClock
 from unbroken.health.files import job_directory
-from unbroken.health.job.readings import node_readings
-from unbroken.health.job.reports import NodeReport, RankTimes, read_health
+from unbroken.health.job.reports import NodeReport, RankTimes, node_readings, read_health
 from unbroken.health.options import HealthOptions
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import Device, Sample

@@ -1,11 +1,12 @@
-"""Run the demo's training script with `unbroken run`, on nodes that are groups of processes of this
-machine.
+"""Run the demo's training script with `unbroken run` or as its plain command, on nodes that are
+groups of processes of this machine.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -43,6 +44,9 @@ With them, a synthetic fault could page someone or cordon a real node.
 """
 
 T = TypeVar("T")
+
+PACKAGE = "gpt"
+_FILES = {"ddp_script.py": "train.py", "model.py": "model.py", "text.py": "text.py"}
 
 
 class Job(ExitStack):
@@ -228,3 +232,18 @@ def free_port() -> int:
     """Return a port on loopback that is not in use."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return int(probe.getsockname()[1])
+
+
+def write_script(folder: Path) -> list[str]:
+    """Copy the script into a folder, and return the launcher's arguments that start it there."""
+    (folder / PACKAGE).mkdir()
+    for source, name in _FILES.items():
+        shutil.copyfile(Path(__file__).with_name(source), folder / PACKAGE / name)
+    return ["-m", f"{PACKAGE}.train"]
+
+
+def start_plain(job: Job, ranks: int) -> None:
+    """Start the job's script under torchrun, without unbroken."""
+    flags = f"--nproc-per-node {ranks} --master-addr 127.0.0.1 --master-port {free_port()}"
+    arguments = ["-m", "torch.distributed.run", *flags.split(), *job.script]
+    job.spawn("torchrun", arguments, {"CUDA_VISIBLE_DEVICES": ""}, cwd=job.directory.parent)

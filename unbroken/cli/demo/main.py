@@ -13,9 +13,8 @@ from unbroken.checkpoint.certificate.certify import Certificate, certify
 from unbroken.checkpoint.certificate.history import read_history
 from unbroken.cli.demo.comparison import compare, mean_losses, read_rows
 from unbroken.cli.demo.exporter import serving
-from unbroken.cli.demo.job import Job
+from unbroken.cli.demo.job import PACKAGE, Job, start_plain, write_script
 from unbroken.cli.demo.narrator import Tell, Told
-from unbroken.cli.demo.plain import PACKAGE, start_plain, write_script
 from unbroken.cli.demo.plan import plan_faults
 from unbroken.cli.demo.report import PRICE, Pages, claims, render
 from unbroken.cli.demo.scenario import Scenario

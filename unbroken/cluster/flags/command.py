@@ -30,9 +30,9 @@ from unbroken.core.errors import Refused
 from unbroken.core.host.hosts import Timeouts
 from unbroken.core.launch.attachment import Attachment
 from unbroken.core.launch.trial import trial_in_force
-from unbroken.core.options.attached import NEEDS_RUN
 from unbroken.core.options.policy_options import (
     COMPENSATIONS,
+    NEEDS_RUN,
     POLICIES,
     PolicyOptions,
     policy_options,

@@ -37,12 +37,12 @@ from unbroken.health.collectors.sampler import collect, node_collectors
 from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.indicators import INDICATORS
 from unbroken.health.job.gathering import Gatherer
-from unbroken.health.job.readings import node_readings
 from unbroken.health.job.reports import (
     BASELINE_FILE,
     Baseline,
     NodeReport,
     RankTimes,
+    node_readings,
     read_reports,
     report_path,
     write_report,

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from unbroken.cluster.leader.job_state import NODE_TEST_S, NodeTest, Seat, TestResult
 from unbroken.cluster.pool.forked import ForkedProcess, ServerLost
-from unbroken.cluster.pool.orphans import wait_for_exits
+from unbroken.cluster.pool.leftovers import wait_for_exits
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Process, WorkerPool
 from unbroken.core.launch.attachment import ATTACHMENT

@@ -32,7 +32,7 @@ The lease only provides liveness. Safety comes from the put-if-absent commit log
 their own membership on a `TCPStore`, because TorchElastic's rendezvous reorders nodes and dies with
 its host. One of them is the leader (docs/clusters.md#the-leader), and need not be on the
 coordinator's node. `cluster/leader/election.py` chooses it and `cluster/leader/membership.py` makes
-its decisions, with `admission.py`, `seating.py`, `resizing.py` and `node_testing.py`. None of them
+its decisions, with `admission.py`, `seating.py`, `resizing.py` and `node_tests.py`. None of them
 reads a clock, so tests run them on a virtual one. `cluster/leader/mailbox.py` has the store's keys,
 and `signatures.py` keeps strangers' values out. In a large job, a launcher reads only its own entry
 there, and a few *deputies* read all members.

@@ -38,7 +38,7 @@ from msgspec.structs import replace
 from unbroken.cluster.leader.admission import screen_newcomers
 from unbroken.cluster.leader.blame import root_cause
 from unbroken.cluster.leader.job_state import JobState, NodeState, members_of, peer_of
-from unbroken.cluster.leader.node_testing import NodeTesting
+from unbroken.cluster.leader.node_tests import NodeTesting
 from unbroken.cluster.leader.placement import moved, nearest_first, with_workers
 from unbroken.cluster.leader.resizing import Resizing
 from unbroken.cluster.leader.roster import Node, Roster

@@ -19,10 +19,9 @@ import threading
 from typing import Any
 
 from unbroken.cluster.leader.beacons import Beacons
-from unbroken.cluster.leader.election import Election
+from unbroken.cluster.leader.election import Election, LeaseFinder
 from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Leader
-from unbroken.cluster.leader.lease_finder import LeaseFinder
 from unbroken.cluster.leader.mailbox import ERRORS, LeaderMailbox
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.leader.membership import Membership

@@ -21,9 +21,9 @@ from unbroken.cluster.attached import events as ev
 from unbroken.cluster.attached.service import SCRATCH_PREFIX, AttachedCommand
 from unbroken.cluster.attached.state import Command, Round, Stage, Stop
 from unbroken.cluster.pool.background import Background
+from unbroken.cluster.pool.leftovers import GONE_WITHIN_S, end_strays, wait_for_exits
 from unbroken.cluster.pool.links import RankEnd
 from unbroken.cluster.pool.member_exits import MemberExits
-from unbroken.cluster.pool.orphans import GONE_WITHIN_S, end_strays, wait_for_exits
 from unbroken.cluster.pool.placeholders import Placeholders
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Setup, WorkerPool, as_stop_signal

@@ -1,4 +1,5 @@
-"""Track what killed workers still hold, so that `launcher/release.py` can delay the restart.
+"""End what killed workers have left behind, and track what they still hold, so that
+`launcher/release.py` can delay the restart.
 
 A process with a GPU may take minutes to exit, while the driver unpins its host memory. Its forked
 children share its device files, and the driver may keep the memory even after all are gone.
@@ -8,17 +9,22 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
-from unbroken.core.host.os import pidfd, wait_any
+from unbroken.core.host.os import descendants, pidfd, processes_with, signal_process, wait_any
+from unbroken.core.ports import Clock
 from unbroken.core.readable.amounts import size
 from unbroken.worker.link import Occupied
 
 ANSWER_S = 5.0
 """A driver that does not report its memory within this time is not asked again."""
+
+GONE_WITHIN_S = 5.0
+"""A killed process that survives this long is left to the caller."""
 
 
 class Leftovers:
@@ -102,3 +108,39 @@ def device_memory(uuids: list[str]) -> dict[str, Any]:
     thread.start()
     thread.join(ANSWER_S)
     return dict(found)
+
+
+def end_strays(mark: str, spared: Collection[int], clock: Clock, below: int = 0) -> list[int]:
+    """Kill every process with `mark` ("NAME=value") in its environment and wait for them.
+
+    With `below`, only the descendants of that process. Returns the pids that did not exit.
+
+    Processes in a worker's group are killed with it. The others have lost their parent, so they are
+    found by this entry, which names the launch. The node agent lacks it, because it must survive.
+    """
+    deadline_s = clock.monotonic() + GONE_WITHIN_S
+    while True:
+        living = {}
+        family = descendants(below) if below else None
+        for pid, fd in processes_with(mark):
+            if pid in spared or (family is not None and pid not in family):
+                os.close(fd)
+                continue
+            living[pid] = fd
+            signal_process(pid, fd, signal.SIGKILL)
+        alive = wait_for_exits(living.values(), deadline_s - clock.monotonic(), clock)
+        for fd in living.values():
+            os.close(fd)
+        if alive or not living:
+            return [pid for pid, fd in living.items() if fd in alive]
+
+
+def wait_for_exits(pidfds: Iterable[int], timeout_s: float, clock: Clock) -> set[int]:
+    """Wait until these processes have exited.
+
+    Returns the descriptors of those that are alive after the timeout.
+    """
+    alive, deadline_s = set(pidfds), clock.monotonic() + timeout_s
+    while alive and (left_s := deadline_s - clock.monotonic()) > 0:
+        alive.difference_update(wait_any(sorted(alive), left_s))
+    return alive

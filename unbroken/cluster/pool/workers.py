@@ -22,10 +22,9 @@ from unbroken.cluster.attached.events import Stopping, WorkersStarting
 from unbroken.cluster.pool.events import Events
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.hot_standby import HotStandbys
-from unbroken.cluster.pool.leftovers import Leftovers
+from unbroken.cluster.pool.leftovers import Leftovers, end_strays, wait_for_exits
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.no_run import NoRunWarning
-from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
 from unbroken.cluster.pool.output import Output
 from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variables
 from unbroken.cluster.without_torchrun import ERROR_FILE
@@ -524,3 +523,23 @@ class WorkerPool:
 def as_stop_signal(sig: signal.Signals) -> signal.Signals:
     """Return the signal that workers get in place of the launcher's."""
     return sig if sig == signal.SIGUSR1 else signal.SIGTERM
+
+
+class TaskPool(WorkerPool):
+    """Workers that take the place of a node's Slurm tasks, under `srun unbroken run --attach` with
+    one task per GPU.
+
+    Each gets the variables of its task. An unchanged script may read its rank there, as Lightning's
+    `SLURMEnvironment` does.
+    """
+
+    def _variables(self, assignment: Assignment, local: int) -> dict[str, str]:
+        task = {
+            "PROCID": assignment.ranks[local],
+            "LOCALID": local,
+            "NODEID": assignment.index,
+            "NTASKS": assignment.world_size,
+        }
+        return super()._variables(assignment, local) | {
+            f"SLURM_{name}": str(value) for name, value in task.items()
+        }

@@ -1,6 +1,9 @@
 """The settings of the recovery policy: what the other ranks of a `Run` do when one is lost.
 
 The launcher checks them and passes them to the workers in the environment.
+
+`NEEDS_RUN` lists these and the other options that only a script written for `Run` can use, with
+what an attached job does instead. All other options work with `--attach`.
 """
 
 from __future__ import annotations
@@ -94,3 +97,27 @@ def policy_options(settings: Mapping[str, Found]) -> PolicyOptions:
 def policy_in_force() -> PolicyOptions:
     """Return a worker's options."""
     return policy_options(gather(Table("launch", SETTINGS), {}, None))
+
+
+class Alternative(NamedTuple):
+    """What to do instead of setting an option.
+
+    Attributes:
+        is_refused: The launch is refused. If False, the job warns and runs without the option.
+    """
+
+    advice: str
+    is_refused: bool = False
+
+
+NEEDS_RUN = {
+    "policy": Alternative(WITHOUT_RUN, is_refused=True),
+    "compensate": Alternative(WITHOUT_RUN, is_refused=True),
+    "shadows": Alternative(WITHOUT_RUN, is_refused=True),
+    "survivors": Alternative("All workers restart. To shorten that, pass --standby hot"),
+    "total_steps": Alternative("Set the number of steps in the script"),
+    "units": Alternative("Set the gradient accumulation in the script"),
+    "seed": Alternative("Set the seed in the script"),
+    "reduce": Alternative("The script reduces its own gradients"),
+    "grad_norm": Alternative("The script clips its own gradients"),
+}

@@ -83,3 +83,8 @@ def with_stop_cause(facts: dict[str, str]) -> dict[str, str]:
 def stop_in_words(cause: object) -> str:
     """Describe the `cause` of a `stopped` event. Returns "" if it is not known."""
     return _STOP_CAUSES.get(str(cause), "")
+
+
+def describe_stop(step: int) -> str:
+    """Return a stopped job's last line, which its launcher prints, or else its first rank."""
+    return f"Stopped at step {step:,}. The same command continues."

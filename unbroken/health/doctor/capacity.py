@@ -1,4 +1,4 @@
-"""Measure the memory and disk space available to a run, at its start and for `unbroken doctor`."""
+"""Compare a run's memory and disk needs with the host's room, at its start and for `doctor`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ import os
 from msgspec import Struct
 
 from unbroken.core.host.os import available_memory_bytes
-from unbroken.health.doctor.findings import Finding
-from unbroken.health.doctor.requirements import Needs, judge_disk, judge_memory
+from unbroken.core.limits import NUM_SLOTS
+from unbroken.core.readable.amounts import size
+from unbroken.health.doctor.findings import Finding, judged
 
 
 class Capacity(Struct, frozen=True, kw_only=True):
@@ -72,3 +73,57 @@ def folder_bytes(directory: str) -> int | None:
                 status = os.lstat(os.path.join(folder, name))
                 sizes[status.st_ino or (folder, name)] = status.st_size
     return sum(sizes.values())
+
+
+class Needs(Struct, frozen=True, kw_only=True):
+    """The resources of a run with checkpoints of `state_bytes`.
+
+    The disk holds the newest `keep` and the one being written.
+    """
+
+    state_bytes: int
+    keep: int
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory of the snapshot slots, if one node holds the whole state."""
+        return NUM_SLOTS * self.state_bytes
+
+    @property
+    def disk_bytes(self) -> int:
+        """The disk space needed, without milestones."""
+        return (self.keep + 1) * self.state_bytes
+
+
+def judge_memory(needs: Needs, available_bytes: int, held_bytes: int = 0) -> Finding:
+    """Check that the slots fit in memory.
+
+    `held_bytes` are already allocated, and excluded from `available_bytes`.
+    """
+    room = available_bytes + held_bytes
+    seen = f"{size(needs.memory_bytes)} of memory for snapshots, {size(room)} are available"
+    fits = needs.memory_bytes <= room
+    return judged(
+        "memory of the run",
+        seen,
+        warning=""
+        if fits
+        else "this does not fit: snapshots will be staged on disk, which is slower",
+    )
+
+
+def judge_disk(needs: Needs, free_bytes: int, stored_bytes: int = 0) -> Finding:
+    """Check that the checkpoints fit on disk.
+
+    `stored_bytes` already in the folder count as free, up to the amount needed.
+    """
+    room = free_bytes + min(stored_bytes, needs.disk_bytes)
+    seen = (
+        f"up to {size(needs.disk_bytes)} on disk for {needs.keep + 1} checkpoints (plus "
+        f"milestones), {size(room)} are free"
+    )
+    remedy = (
+        "this does not fit: free space, or keep fewer checkpoints (keep=); a save that finds no "
+        "room is reported and training continues"
+    )
+    return judged("disk of the run", seen, warning="" if needs.disk_bytes <= room else remedy)

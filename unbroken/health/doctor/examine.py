@@ -20,9 +20,8 @@ from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.ports import Clock, environment
 from unbroken.health.doctor import checks, probes
-from unbroken.health.doctor.capacity import existing, look_around, space
+from unbroken.health.doctor.capacity import Needs, existing, look_around, space
 from unbroken.health.doctor.findings import Finding
-from unbroken.health.doctor.requirements import Needs
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

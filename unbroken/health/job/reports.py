@@ -6,7 +6,7 @@ Each node writes a `NodeReport` and reads those of its two neighbours. Only node
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from statistics import median
 
@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from unbroken.health.drains import Drain, read_drains
 from unbroken.health.files import job_directory, read_json, write_json
-from unbroken.health.job.readings import Readings
+from unbroken.health.indicators import ACCELERATOR_KINDS
 from unbroken.health.network.links import Link
 from unbroken.health.network.prober import Contact
-from unbroken.health.records import Finding
+from unbroken.health.records import Device, Finding
 from unbroken.health.verdicts import NodeVerdict
 from unbroken.store.logs.board import read_board
 from unbroken.store.tiers.choose import tier_at
@@ -27,6 +27,16 @@ BASELINE_FILE = "baseline.json"
 SUMMARY_FILE = "summary.json"
 MIN_DATA_WAIT_S = 0.02
 DATA_REMEDY = "Use more DataLoader workers or faster storage, or preprocess the data beforehand."
+
+Readings = dict[str, float]
+"""Values by indicator."""
+
+_WORST: dict[str, Callable[[list[float]], float]] = {
+    "temp_c": max,
+    "power_w": max,
+    "util_pct": min,
+    "mem_used_mib": max,
+}
 
 
 class RankTimes(Struct, frozen=True):
@@ -176,3 +186,16 @@ def read_reports(directory: Path, indexes: Iterable[int], since_s: float) -> lis
         for index in indexes
         if (report := read_json(report_path(directory, index), NodeReport, since_s))
     ]
+
+
+def node_readings(devices: Sequence[Device]) -> Readings:
+    """Return the highest temperature, power and memory use, and the lowest utilization.
+
+    A mean would hide one bad device.
+    """
+    accelerators = [device for device in devices if device.kind in ACCELERATOR_KINDS]
+    readings = {}
+    for name, worst in _WORST.items():
+        if values := [device.values[name] for device in accelerators if name in device.values]:
+            readings[name] = round(worst(values), 1)
+    return readings

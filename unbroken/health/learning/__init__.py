@@ -1,7 +1,7 @@
 """Fit, score and apply a failure model on a fleet's own telemetry. Needs the `predict` extra.
 
-`unbroken health train` reads CSV or Parquet files (`tables`), makes features (`dataset`), fits
-trees (`model`) and scores them (`scoring`). `health/monitor.py` applies the model to live samples.
+`unbroken health train` reads CSV or Parquet files (`tables`), makes features (`dataset`), and fits
+and scores trees (`model`). `health/monitor.py` applies the model to live samples.
 """
 
 from importlib.util import find_spec

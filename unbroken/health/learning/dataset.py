@@ -19,8 +19,13 @@ from numpy.typing import NDArray
 from unbroken.core.log import logger
 from unbroken.core.readable import progress
 from unbroken.core.readable.amounts import abbreviate
-from unbroken.health.learning.tables import find_tables, read_table
-from unbroken.health.learning.times import YEAR_2000_S, AmbiguousTimes, TimeUnit
+from unbroken.health.learning.tables import (
+    YEAR_2000_S,
+    AmbiguousTimes,
+    TimeUnit,
+    find_tables,
+    read_table,
+)
 
 Floats = NDArray[np.float64]
 Flags = NDArray[np.bool_]

@@ -24,8 +24,8 @@ from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.readable.amounts import counted, size
 from unbroken.core.readable.wear import Wear
+from unbroken.health.doctor.capacity import Needs, judge_disk
 from unbroken.health.doctor.findings import Finding
-from unbroken.health.doctor.requirements import Needs, judge_disk
 from unbroken.planner.quantities import duration
 from unbroken.planner.tuning import DEFAULT_INTERVALS_S, AutoInterval
 from unbroken.snapshot.allocator import slot_directory

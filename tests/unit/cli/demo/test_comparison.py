@@ -6,7 +6,7 @@ import pytest
 
 from unbroken.checkpoint.certificate.certify import OWN_ORDER, Certificate
 from unbroken.cli.demo.comparison import compare, mean_losses, read_rows
-from unbroken.cli.demo.plain import write_script
+from unbroken.cli.demo.job import write_script
 
 
 def line(step, rank, loss=None, state="00c0ffee", samples=None):

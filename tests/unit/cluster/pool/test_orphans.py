@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from unbroken.agent.channel import agent_environment
-from unbroken.cluster.pool.orphans import end_strays
+from unbroken.cluster.pool.leftovers import end_strays
 from unbroken.core.host.os import is_alive
 from unbroken.core.ports import SystemClock
 

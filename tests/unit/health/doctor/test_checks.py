@@ -13,8 +13,8 @@ import pytest
 from unbroken.core.host.hosts import Timeouts
 from unbroken.core.host.nccl import Rdma
 from unbroken.health.doctor import checks
+from unbroken.health.doctor.capacity import Needs, judge_disk, judge_memory
 from unbroken.health.doctor.findings import Finding
-from unbroken.health.doctor.requirements import Needs, judge_disk, judge_memory
 
 MIB, GIB = 1 << 20, 1 << 30
 WHOLE = {"torch": "2.13.0+cpu", "numpy": "2.4.6"}
