@@ -43,7 +43,7 @@ from unbroken.core.journal.events import (
     MILESTONE_FAILED,
     UNPROTECTED,
 )
-from unbroken.core.journal.records import EventRecord, Record
+from unbroken.core.journal.records import EventRecord, Record, parse
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.protocol import unprotected
@@ -350,7 +350,7 @@ class SnapshotRegistry:
 
         It stands until a newer checkpoint is committed.
         """
-        problem, known = Unprotected.parse(facts), self._unprotected
+        problem, known = parse(facts, Unprotected), self._unprotected
         if (
             problem is None
             or self._current is None

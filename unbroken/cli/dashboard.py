@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from typing import Annotated
 
@@ -12,7 +13,7 @@ from unbroken.cli import planning
 from unbroken.cli.output import DirArgument, LineageOption, say, seconds
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.host.hosts import dashboard_token
-from unbroken.core.host.os import die_with_parent, parent_pid, yield_to_others
+from unbroken.core.host.os import die_with_parent, yield_to_others
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import SystemClock
 
@@ -54,7 +55,7 @@ def command(
     if launcher is not None:
         die_with_parent()
         yield_to_others()
-        if parent_pid() != launcher:
+        if os.getppid() != launcher:
             return
     from unbroken.cli.many_runs import fleet_of
     from unbroken.reporting.run_folders import find_runs

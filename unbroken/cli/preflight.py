@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -17,7 +18,6 @@ from unbroken.cli.output import (
     styled,
 )
 from unbroken.core.errors import CheckFailed
-from unbroken.core.ports import set_environment
 
 if TYPE_CHECKING:
     from unbroken.health.job.preflight import Preflight
@@ -46,8 +46,7 @@ def command(
                 f"preflight runs no script. Remove {script!r} and give only torchrun's flags."
             )
         path = Path(scratch, "result.json")
-        set_environment(RESULT_VARIABLE, str(path))
-        set_environment("UNBROKEN_HEALTH", "false")
+        os.environ.update({RESULT_VARIABLE: str(path), "UNBROKEN_HEALTH": "false"})
         outcome, _ = start(arguments, say)
         if (result := read_json(path, Preflight)) is None:
             raise CheckFailed(f"the test did not finish: {outcome.reason}")

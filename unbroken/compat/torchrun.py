@@ -19,6 +19,9 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.multiprocessing.tail_log import TailLog
+    from torch.distributed.launcher.api import LaunchConfig as LaunchConfig  # noqa: PLC0414
+else:
+    LaunchConfig = Any  # a launcher imports torch only for torchrun's flags
 
 _DEFAULTS = {
     "event_log_handler": "null",

@@ -8,9 +8,7 @@ show these same words.
 from __future__ import annotations
 
 import re
-from typing import Any, TypeVar
 
-import msgspec
 from msgspec import Struct
 
 from unbroken.core.host.os import HANG_EXIT_CODE
@@ -24,8 +22,6 @@ from unbroken.diagnosis.error_rules import (
     SHARED_MEMORY,
     THREADS,
 )
-
-Record = TypeVar("Record")
 
 REMEDIES: dict[CauseKind, str] = {
     "script": "Fix the error first. The same command would fail in the same way.",
@@ -337,14 +333,3 @@ def refusal_of(failure: Failure | None) -> str:
     printed = failure.message or failure.error
     text = without_class(printed)
     return "" if text == printed else text
-
-
-def parse(facts: Any, kind: type[Record]) -> Record | None:
-    """Read a `Cause` or `GiveUpReport` from an event.
-
-    Returns None if it is missing, or in a form that this release does not know.
-    """
-    try:
-        return msgspec.convert(facts, kind)
-    except msgspec.ValidationError:
-        return None

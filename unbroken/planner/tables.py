@@ -5,7 +5,6 @@ They may have any common delimiter, title rows, and local dates and numbers.
 
 from __future__ import annotations
 
-import csv
 import io
 import math
 import re
@@ -95,7 +94,7 @@ def read_rows(
     lines = io.StringIO(text)
     try:
         header = find_header(lines, names, required)
-    except csv.Error as error:
+    except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
     if header is None:
         raise ValueError(

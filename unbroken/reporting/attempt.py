@@ -32,6 +32,7 @@ from unbroken.core.journal.records import (
     Generation,
     Record,
     StepRecord,
+    parse,
 )
 from unbroken.core.restarts.silence import LinkDown
 
@@ -104,7 +105,7 @@ class Attempt:
                 self.stalls_s[record.step + 1] += self.number(CAPTURED, "stall_s") or 0.0
             elif record.name == REGROUPED.name:
                 self.regroups.setdefault(record.step, []).append(record)
-            elif record.name == LINK_DOWN.name and (down := LinkDown.of(record)):
+            elif record.name == LINK_DOWN.name and (down := parse(record.facts, LinkDown)):
                 # The launcher and the watchdog may both have seen it, a step apart.
                 last = max(self.links_down, default=-2)
                 if down.after - 1 > last:

@@ -5,9 +5,9 @@ A *vector clock* is such a list of positions, here for one place in which the st
 
 from __future__ import annotations
 
+from unbroken.core.journal.records import parse
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.protocol.vector_clock import ClockEntry
-from unbroken.diagnosis.causes import parse
 from unbroken.reporting.status import read_status
 from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.repository import Repository

@@ -42,7 +42,7 @@ from unbroken.core.journal.events import (
     UNSAVED,
 )
 from unbroken.core.journal.inexact import Finding
-from unbroken.core.journal.records import CondemnEntry, EventRecord
+from unbroken.core.journal.records import CondemnEntry, EventRecord, parse
 from unbroken.core.journal.rescues import EVENTS as RESCUE_EVENTS
 from unbroken.core.journal.rescues import RescueOutcome, outcome_of
 from unbroken.core.journal.spikes import SpikeRecord, spikes_in
@@ -50,7 +50,7 @@ from unbroken.core.protocol.rank_ranges import name_ranks
 from unbroken.core.restarts.failures import OUTAGES
 from unbroken.core.restarts.silence import LinkDown
 from unbroken.core.scheduler.scheduler_job import BY_HAND, stop_in_words
-from unbroken.diagnosis.causes import Cause, GiveUpReport, parse
+from unbroken.diagnosis.causes import Cause, GiveUpReport
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
 from unbroken.reporting.attempt import Attempt

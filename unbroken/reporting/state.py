@@ -28,7 +28,7 @@ from unbroken.core.journal.events import (
     STOPPED,
     UNPROTECTED,
 )
-from unbroken.core.journal.records import CondemnEntry, EventRecord
+from unbroken.core.journal.records import CondemnEntry, EventRecord, parse
 from unbroken.core.protocol.copy_failure import CopyFailure
 from unbroken.core.protocol.lag import Lag
 from unbroken.core.protocol.unprotected import Unprotected
@@ -37,7 +37,7 @@ from unbroken.core.restarts.board import Board, Waiting
 from unbroken.core.restarts.failures import Move
 from unbroken.core.restarts.step_down import StepDown
 from unbroken.core.scheduler.scheduler_job import stop_in_words
-from unbroken.diagnosis.causes import GiveUpReport, parse
+from unbroken.diagnosis.causes import GiveUpReport
 from unbroken.diagnosis.hangs import Late
 from unbroken.planner.quantities import duration
 from unbroken.reporting.attempt import Attempt
@@ -464,7 +464,7 @@ def _unprotected(attempt: Attempt, progress: Progress, durable: int | None) -> U
     The lease also knows it if the journal cannot be written, or after a restart.
     """
     event = attempt.events.get(UNPROTECTED.name)
-    problem = progress.unprotected or (Unprotected.parse(event.facts) if event else None)
+    problem = progress.unprotected or (parse(event.facts, Unprotected) if event else None)
     if problem is None or durable is None:
         return problem
     return replace(problem, since=durable) if durable < problem.step else None

@@ -14,10 +14,9 @@ from typing import Any
 
 from unbroken.core.host.os import hostname
 from unbroken.core.journal.events import START
-from unbroken.core.journal.records import MAIN_LINEAGE, Generation
+from unbroken.core.journal.records import MAIN_LINEAGE, Generation, parse
 from unbroken.core.ports import Tier
 from unbroken.core.restarts.board import Board
-from unbroken.diagnosis.causes import parse
 from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.launch_log import LaunchEntry, Presence, presence_of, read_launch_log
 from unbroken.reporting.spending import read_spending

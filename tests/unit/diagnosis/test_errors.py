@@ -13,9 +13,10 @@ from unbroken.cluster.launcher.progress import Progress
 from unbroken.cluster.launcher.root_cause import explain, root_cause
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core.host.cgroups import oom_kills
+from unbroken.core.journal.records import parse
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options, decide
-from unbroken.diagnosis.causes import Cause, GiveUpReport, parse
+from unbroken.diagnosis.causes import Cause, GiveUpReport
 from unbroken.diagnosis.errors import kind_of
 from unbroken.diagnosis.hangs import Late
 from unbroken.worker.last_words import STACK_SUFFIX, is_first_report

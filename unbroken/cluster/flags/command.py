@@ -13,7 +13,7 @@ import uuid
 from argparse import SUPPRESS, ArgumentParser, BooleanOptionalAction, Namespace, _ArgumentGroup
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, NoReturn, cast
+from typing import NoReturn, cast
 
 from msgspec import Struct, structs
 
@@ -25,7 +25,13 @@ from unbroken.cluster.launcher.signals import named
 from unbroken.cluster.leader.endpoint import Endpoint, endpoint_of, leaves_on_signal, own_endpoint
 from unbroken.cluster.slurm import PORTS, Step, fill_flags, undecided_step
 from unbroken.cluster.without_torchrun import CommandConfig, bare_parser
-from unbroken.compat.torchrun import distributed, newer_option, node_range, worker_count
+from unbroken.compat.torchrun import (
+    LaunchConfig,
+    distributed,
+    newer_option,
+    node_range,
+    worker_count,
+)
 from unbroken.core.errors import Refused
 from unbroken.core.host.hosts import Timeouts
 from unbroken.core.launch.attachment import Attachment
@@ -54,9 +60,6 @@ from unbroken.health.options import HealthOptions, health_options
 from unbroken.launch_options import LAUNCH, modules
 from unbroken.planner.quantities import Money
 from unbroken.worker.link import Ranked
-
-if TYPE_CHECKING:
-    from torch.distributed.launcher.api import LaunchConfig
 
 _LAUNCH_FLAGS = (
     *("preload", "survivors", "standby", "policy", "compensate", "shadows", "dashboard"),

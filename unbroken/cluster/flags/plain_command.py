@@ -20,6 +20,7 @@ from unbroken.cluster.flags.attach import drop_interpreter, flags_of, is_launche
 from unbroken.cluster.flags.command import UsageError, parser_for, typed_flags
 from unbroken.cluster.slurm import fill_flags
 from unbroken.compat.torchrun import distributed
+from unbroken.core.log import logger
 from unbroken.core.options.settings import OFF_VARIABLE, boolean
 from unbroken.core.ports import environment, whole_environment
 
@@ -46,7 +47,7 @@ def exec_if_off(argv: Sequence[str]) -> None:
     except ValueError as error:
         _exit(f"{OFF_VARIABLE}={value}: {error}", 2)
     lost = f" It does not get {shlex.join(lost_flags)}." if lost_flags else ""
-    _say(f"{OFF_VARIABLE} is set, so the plain command runs without protection.{lost}")
+    logger.info(f"{OFF_VARIABLE} is set, so the plain command runs without protection.{lost}")
     # Python ignores these signals, and a program inherits that. `yes | head` would then not end
     # quietly.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
@@ -95,10 +96,6 @@ def _torchrun(made: ArgumentParser, args: Namespace, typed: set[str]) -> list[st
     return [sys.executable, "-m", "torch.distributed.run", *flags, *program]
 
 
-def _say(line: str) -> None:
-    print(f"unbroken: {line}", file=sys.stderr, flush=True)
-
-
 def _exit(text: str, code: int) -> NoReturn:
-    _say(f"ERROR: {text}")
+    logger.error(text)
     sys.exit(code)

@@ -17,7 +17,7 @@ import msgspec
 from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.core.errors import describe
 from unbroken.core.host.mounts import guard_folders
-from unbroken.core.log import logger
+from unbroken.core.log import warn_once
 from unbroken.core.ports import SystemClock, stop_signals
 from unbroken.health.alerts.outbox import flush
 from unbroken.health.options import Update
@@ -28,16 +28,13 @@ FINISH_TIMEOUT_S = 1.5
 def _work(updates: queue.SimpleQueue[Update | None]) -> None:
     if (update := updates.get()) is None:
         return
-    monitor, logged = NodeMonitor(update.options, update.placement, SystemClock()), set()
+    monitor = NodeMonitor(update.options, update.placement, SystemClock())
     while update is not None:
         try:
             monitor.tick(update.placement, update.failures)
         except Exception as error:  # noqa: BLE001 - the next round may succeed
-            if type(error) not in logged:
-                logged.add(type(error))
-                logger.warning(
-                    "A health check failed, which does not affect the job: %s", describe(error)
-                )
+            text = f"A health check failed, which does not affect the job: {describe(error)}"
+            warn_once(monitor, text, about=type(error).__name__)
         update = Update(update.options, update.placement)
         with contextlib.suppress(queue.Empty):
             update = updates.get(timeout=monitor.tick_s)

@@ -24,6 +24,7 @@ from unbroken.agent.client import ask_agent
 from unbroken.cluster.health.reviewer import LOST, Reviewer
 from unbroken.core.errors import MissingExtra
 from unbroken.core.host.os import HANG_EXIT_CODE
+from unbroken.core.journal.records import parse
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.protocol import unprotected
@@ -243,7 +244,7 @@ class NodeMonitor:
         """On node 0, have the reviewer alert if the agent says that the run is not protected."""
         if status is not None and self._reviewer is not None and self._placement.index == 0:
             self._reviewer.review_protection(
-                Unprotected.parse(status.facts.get(unprotected.STATUS_KEY))
+                parse(status.facts.get(unprotected.STATUS_KEY), Unprotected)
             )
 
     def _review_copy(self) -> None:

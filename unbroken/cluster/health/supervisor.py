@@ -12,7 +12,6 @@ import subprocess
 import threading
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +21,7 @@ from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.sidecar import start_sidecar, supervise
+from unbroken.compat.torchrun import LaunchConfig
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.host.hosts import node_name
 from unbroken.core.host.os import hostname
@@ -34,9 +34,6 @@ START_DELAY_S = 10.0
 POLL_S = 2.0
 MAX_FAILURES_SENT = 8
 EXIT_TIMEOUT_S = 2.0
-
-if TYPE_CHECKING:
-    from torch.distributed.launcher.api import LaunchConfig
 
 
 class HealthSupervisor:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from unbroken.cluster.launcher.bulletin import STORAGE_ERRORS, STORAGE_TIMEOUT_S, quick_tier
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.launch.attachment import Attachment
-from unbroken.core.log import logger
+from unbroken.core.log import warn_once
 from unbroken.core.options.settings import Found
 from unbroken.core.ports import Clock, unix_time
 from unbroken.health.job.alerts import Alert
@@ -136,7 +136,7 @@ class BudgetWatch:
         # Only the thread assigns these.
         self._stored = Spending(price=budget.price, budget=budget.amount), _Hours()
         """The stored count, and how much of this launcher's it includes."""
-        self._has_read = self._has_warned = False
+        self._has_read = False
         self._command_devices = 0
         self._repository: tuple[tuple[str, str], Repository] | None = None
         self._pace: _Pace | None = None
@@ -267,9 +267,8 @@ class BudgetWatch:
             if saves and register.swap(version, msgspec.json.encode(total)):
                 self._stored = total, counted
         except STORAGE_ERRORS as error:
-            if not self._has_warned:
-                logger.warning("could not update the job's spending, and will try again: %s", error)
-            self._has_read = self._has_warned = True
+            warn_once(self, f"could not update the job's spending, and will try again: {error}")
+            self._has_read = True
 
     def _earlier(self, stored: Spending) -> Spending:
         """Apply this launch's budget to the stored count, and add the hours that it lacks.

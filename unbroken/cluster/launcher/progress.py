@@ -19,6 +19,7 @@ from unbroken.cluster.launcher.signals import SignalInbox
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core.host.os import pidfd, wait_any
 from unbroken.core.journal.events import EventType, Open
+from unbroken.core.journal.records import parse
 from unbroken.core.limits import COPY_TIMEOUT_S, PERSIST_TIMEOUT_S, REPLY_TIMEOUT_S, RESCUE_S
 from unbroken.core.ports import SystemClock
 from unbroken.core.protocol import unprotected
@@ -34,7 +35,6 @@ from unbroken.core.protocol.messages import (
 )
 from unbroken.core.protocol.rescue_messages import Rescue
 from unbroken.core.protocol.unprotected import Unprotected
-from unbroken.diagnosis.causes import parse
 from unbroken.diagnosis.hangs import Late
 from unbroken.store.logs.lease import read_lease
 from unbroken.store.repository import Repository
@@ -287,5 +287,5 @@ def _progress(run: str, facts: dict[str, Any]) -> Progress:
         hang=str(hang.get("text", "")),
         hanging=hang["rank"] if isinstance(hang.get("rank"), int) else -1,
         late=parse(hang.get("late") or facts.get("late") or facts.get("was_late"), Late),
-        unprotected=Unprotected.parse(facts.get(unprotected.STATUS_KEY)),
+        unprotected=parse(facts.get(unprotected.STATUS_KEY), Unprotected),
     )

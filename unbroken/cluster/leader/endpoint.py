@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from msgspec import structs
 
 import unbroken
 from unbroken.cluster.leader.job_state import SCRIPT_ARGUMENT, NodeState
 from unbroken.cluster.leader.rules import Rules
+from unbroken.compat.torchrun import LaunchConfig
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.host.hosts import (
     TLS_VARIABLE,
@@ -36,9 +36,6 @@ from unbroken.core.ports import SystemNonces, environment
 from unbroken.store.logs import etcd
 from unbroken.store.logs.register import Register, TierRegister
 from unbroken.store.tiers.choose import tier_at
-
-if TYPE_CHECKING:
-    from torch.distributed.launcher.api import LaunchConfig
 
 JOIN_TIMEOUT_S = 600
 CONNECT_TIMEOUT_S = 60

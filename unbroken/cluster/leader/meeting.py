@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -22,13 +22,11 @@ from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Member, NodeState, members_of
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import serve
+from unbroken.compat.torchrun import LaunchConfig
 from unbroken.core.host.hosts import gloo_interface
 from unbroken.core.host.interfaces import DEFAULT_GLOO_VARIABLE, GLOO_VARIABLE
 from unbroken.core.ports import Clock
 from unbroken.core.restarts.restart_policy import Options
-
-if TYPE_CHECKING:
-    from torch.distributed.launcher.api import LaunchConfig
 
 _MEMBERS = "unbroken/members"
 

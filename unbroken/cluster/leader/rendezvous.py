@@ -32,7 +32,7 @@ from unbroken.cluster.leader.silent_nodes import known_job, missed_leader, shoul
 from unbroken.core.errors import Refused, UnbrokenError, describe
 from unbroken.core.host.hosts import is_loopback, listen, own_addresses
 from unbroken.core.host.os import hostname
-from unbroken.core.log import logger, warn_once
+from unbroken.core.log import warn_once
 from unbroken.core.ports import Clock
 from unbroken.core.restarts.restart_policy import Options
 from unbroken.store.logs.register import Register
@@ -66,7 +66,6 @@ class Rendezvous(Meeting):
         self._last: JobState | None = None
         self._last_s = clock.monotonic()
         self._lease_finder = LeaseFinder(endpoint, attached)
-        self._lacks_secret = False
         self._store: Any = None
         self._signpost: LeaderMailbox | None = None
         """While another launcher leads, this names it to those who connect to our store."""
@@ -257,9 +256,9 @@ class Rendezvous(Meeting):
                     phase="ended", exit_code=error.exit_code, reason=str(error)
                 )
                 self.notify()
-            elif not signer.name and self._attached and not self._lacks_secret:
-                self._lacks_secret = True
-                logger.warning(f"nodes cannot join until {folder} works: {describe(error)}")
+            elif not signer.name and self._attached:
+                text = f"nodes cannot join until {folder} works: {describe(error)}"
+                warn_once(self, text, about="secret")
 
     def _look_for(self, missed: list[str]) -> None:
         """Update the beacons for these silent launchers. If the storage fails, none seems alive."""

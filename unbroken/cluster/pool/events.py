@@ -9,12 +9,11 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from unbroken.cluster.pool.torchrun import Assignment
-from unbroken.compat.torchrun import newer_option
+from unbroken.compat.torchrun import LaunchConfig, newer_option
 from unbroken.core.ports import Clock
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.timer.file_based_local_timer import FileTimerRequest
-    from torch.distributed.launcher.api import LaunchConfig
 
 _STATUS = "torchelastic.worker.status"
 

@@ -9,7 +9,6 @@ twice for that.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from msgspec import structs
 
@@ -17,14 +16,12 @@ from unbroken.cluster.attached.service import AttachedCommand
 from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Setup
+from unbroken.compat.torchrun import LaunchConfig
 from unbroken.core.host.hosts import NODE_NAME_VARIABLE
 from unbroken.core.ports import Clock, environment
 from unbroken.core.scheduler.scheduler_job import launch_of_job
 from unbroken.worker.given_rank import export_hook
 from unbroken.worker.link import ATTEMPT_VARIABLE
-
-if TYPE_CHECKING:
-    from torch.distributed.launcher.api import LaunchConfig
 
 
 class CopyPool(CommandPool):

@@ -11,19 +11,16 @@ import uuid
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from string import Template
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 from msgspec import Struct
 
 from unbroken.cluster.without_torchrun import ERROR_FILE, ErrorFiles, LogFiles
-from unbroken.compat.torchrun import newer_option, tail_log
+from unbroken.compat.torchrun import LaunchConfig, newer_option, tail_log
 from unbroken.core.host.mounts import mounts
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.worker.link import ATTEMPT_VARIABLE
-
-if TYPE_CHECKING:
-    from torch.distributed.launcher.api import LaunchConfig
 
 MEMORY_FOLDER = "/dev/shm"
 MIN_LOG_BYTES = 1 << 20

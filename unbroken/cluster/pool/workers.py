@@ -16,7 +16,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from unbroken.cluster.attached.events import Stopping, WorkersStarting
 from unbroken.cluster.pool.events import Events
@@ -28,7 +27,7 @@ from unbroken.cluster.pool.no_run import NoRunWarning
 from unbroken.cluster.pool.output import Output
 from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variables
 from unbroken.cluster.without_torchrun import ERROR_FILE
-from unbroken.compat.torchrun import newer_option, start_process
+from unbroken.compat.torchrun import LaunchConfig, newer_option, start_process
 from unbroken.core.errors import Refused
 from unbroken.core.host.cgroups import usable_cores
 from unbroken.core.host.os import (
@@ -45,9 +44,6 @@ from unbroken.core.restarts.devices import VARIABLES, Devices
 from unbroken.core.restarts.step_down import SHORTCUTS
 from unbroken.worker.forkserver.server import Order
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
-
-if TYPE_CHECKING:
-    from torch.distributed.launcher.api import LaunchConfig
 
 REAP_TIMEOUT_S = 30
 """How long the surviving workers wait for a killed one to exit. After that, all are restarted."""

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from unbroken.core.journal.events import INTERRUPTED
-from unbroken.core.journal.records import EventRecord, Record
+from unbroken.core.journal.records import EventRecord, Record, parse
 
 MAX_RANKS = 16
 """Only the first ranks are asked, so that the journal does not grow with the job."""
@@ -43,9 +43,6 @@ def partial_steps(records: Iterable[Record], step: int) -> tuple[PartialStep, ..
             INTERRUPTED.name,
             step,
         ):
-            try:
-                ranks = msgspec.convert(record.facts.get("ranks"), list[PartialStep])
-            except msgspec.ValidationError:
-                continue
+            ranks = parse(record.facts.get("ranks"), list[PartialStep]) or ()
             by_rank |= {one.rank: one for one in ranks if 0 <= one.rank < MAX_RANKS}
     return tuple(by_rank[rank] for rank in sorted(by_rank))

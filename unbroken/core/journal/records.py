@@ -12,7 +12,7 @@ On disk, the bytes of pieces are cut into *chunks*, which are stored in files ca
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -37,6 +37,7 @@ OPAQUE = "opaque"
 It is restored, but enters no root.
 """
 
+T = TypeVar("T")
 MAIN_LINEAGE = "main"
 """The lineage that a run starts with."""
 
@@ -581,3 +582,11 @@ class JournalLine(Struct, frozen=True, kw_only=True):
 
     chain: Digest
     record: Record
+
+
+def parse(facts: object, kind: type[T]) -> T | None:
+    """Convert the facts of an event or a status to a record. Return None if they do not fit."""
+    try:
+        return msgspec.convert(facts, kind)
+    except msgspec.ValidationError:
+        return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable
 from typing import Literal
 
@@ -10,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.journal.events import SPIKE
-from unbroken.core.journal.records import EventRecord
+from unbroken.core.journal.records import EventRecord, parse
 
 SPIKES_FILE = "spikes.json"
 """The file beside the health reports that holds `RecentSpikes`, because `status` reads only the end
@@ -70,8 +69,6 @@ class RecentSpikes(Struct, kw_only=True):
 
 def spikes_in(events: Iterable[EventRecord]) -> list[SpikeRecord]:
     """Return the last record of each step among these spike events, in the order of the steps."""
-    found = {}
-    for event in events:
-        with contextlib.suppress(msgspec.ValidationError):
-            found[event.step] = msgspec.convert(event.facts | {"step": event.step}, SpikeRecord)
+    spikes = (parse(event.facts | {"step": event.step}, SpikeRecord) for event in events)
+    found = {spike.step: spike for spike in spikes if spike is not None}
     return [found[step] for step in sorted(found)]

@@ -5,9 +5,6 @@ Every view of the run shows it in the same words.
 
 from __future__ import annotations
 
-import contextlib
-
-import msgspec
 from msgspec import Struct
 
 STATUS_KEY = "unprotected"
@@ -34,13 +31,3 @@ class Unprotected(Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         return f"not protected since step {self.since}: {self.reason}. {self.remedy}"
-
-    @classmethod
-    def parse(cls, facts: object) -> Unprotected | None:
-        """Read the facts of an event or a status.
-
-        Returns None if there are none, or they are malformed.
-        """
-        with contextlib.suppress(msgspec.ValidationError):
-            return msgspec.convert(facts, cls)
-        return None

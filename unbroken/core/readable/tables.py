@@ -53,11 +53,14 @@ def find_header(
 ) -> Header | None:
     """Read up to the first line that has the `required` columns.
 
-    `names` maps each accepted `column_key` to its column. Raises csv.Error.
+    `names` maps each accepted `column_key` to its column. Raises ValueError.
     """
     for skipped, line in enumerate(islice(lines, MAX_TITLE_LINES)):
         for delimiter in delimiters(line):
-            titles = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
+            try:
+                titles = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
+            except csv.Error as error:
+                raise ValueError(str(error)) from None
             if {names.get(column_key(title)) for title in titles}.issuperset(required):
                 return Header(skipped, delimiter, titles)
     return None

@@ -6,9 +6,8 @@ the hang watchdog both ask `patience_s` when to give up.
 
 from __future__ import annotations
 
-from msgspec import Struct, ValidationError, convert
+from msgspec import Struct
 
-from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
 
 
@@ -31,14 +30,6 @@ class LinkDown(Struct, frozen=True, kw_only=True):
     link: str
     seconds: float
     after: int
-
-    @classmethod
-    def of(cls, event: EventRecord) -> LinkDown | None:
-        """Read a `link_down` event. Returns None if it is malformed."""
-        try:
-            return convert(event.facts, cls)
-        except ValidationError:
-            return None
 
     def __str__(self) -> str:
         return (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import io
 
 from unbroken.core.readable.tables import find_header, read_cells
@@ -11,10 +10,7 @@ from unbroken.core.readable.tables import find_header, read_cells
 def table_rows(text: str) -> list[dict[str, str]]:
     """Parse a table that begins with its header into rows keyed by lower-case column name."""
     lines, rows = io.StringIO(text), []
-    try:
-        header = find_header(lines, {}, required=())
-    except csv.Error as error:
-        raise ValueError(str(error)) from None
+    header = find_header(lines, {}, required=())
     assert header is not None
     titles = [title.strip().lower() for title in header.titles]
     for number, cells in read_cells(lines, header):

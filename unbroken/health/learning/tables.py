@@ -10,7 +10,6 @@ spreadsheet's count of days, in which 45717.5 is noon on 1 March 2025.
 from __future__ import annotations
 
 import contextlib
-import csv
 import io
 import re
 from pathlib import Path
@@ -120,7 +119,7 @@ def read_table(
         return pd.DataFrame(columns)
     except AmbiguousTimes as error:
         raise AmbiguousTimes(f"{path}: {error}") from None
-    except (ValueError, OSError, csv.Error) as error:
+    except (ValueError, OSError) as error:
         raise ValueError(f"{path}: {error}") from None
 
 
