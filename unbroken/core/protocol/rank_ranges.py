@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import pairwise
 
 MAX_RANGES_NAMED = 16
 
@@ -15,10 +14,14 @@ def ranges_of(ranks: Iterable[int]) -> list[range]:
         return []
     if ordered[-1] - ordered[0] + 1 == len(ordered):
         return [range(ordered[0], ordered[-1] + 1)]
-    firsts = [0, *(at for at in range(1, len(ordered)) if ordered[at] != ordered[at - 1] + 1)]
-    return [
-        range(ordered[at], ordered[end - 1] + 1) for at, end in pairwise([*firsts, len(ordered)])
-    ]
+    found = []
+    first = last = ordered[0]
+    for rank in ordered[1:]:
+        if rank != last + 1:
+            found.append(range(first, last + 1))
+            first = rank
+        last = rank
+    return [*found, range(first, last + 1)]
 
 
 def name_ranks(ranks: Iterable[int]) -> str:
