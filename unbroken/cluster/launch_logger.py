@@ -1,4 +1,8 @@
-"""Keep this launch's entry in the run's launch log (`reporting/launch_log.py`)."""
+"""Keep this launch's entry in the run's launch log (`reporting/launch_log.py`).
+
+A script that fails while it imports or loads its data has not opened a run, so no journal records
+it. The entry lets `status` and `report` show such a launch, and how it has ended.
+"""
 
 from __future__ import annotations
 

@@ -61,6 +61,8 @@ class _AzureEvent(msgspec.Struct, rename="pascal"):
 
 
 class _Answer(msgspec.Struct):
+    """The fields that matter in a JSON answer of a metadata service. Each cloud fills its own."""
+
     action: str = ""
     time: str = ""
     rebalance_time: str = msgspec.field(default="", name="noticeTime")

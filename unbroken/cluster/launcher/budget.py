@@ -87,6 +87,8 @@ class Usage(Struct, frozen=True, kw_only=True):
 
 
 class _Hours(NamedTuple):
+    """Device-hours: all of them, and the part that spares have taken."""
+
     total: float = 0.0
     spare: float = 0.0
 

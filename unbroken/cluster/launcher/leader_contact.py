@@ -1,4 +1,9 @@
-"""Hear the leader, and keep it up to date about this node's workers."""
+"""Hear the leader, and keep it up to date about this node's workers.
+
+In a job of several nodes, one launcher is the *leader*: it decides which nodes have ranks, and when
+their workers restart. Each launcher reads those decisions as a `JobState`, and publishes what its
+own workers do.
+"""
 
 from __future__ import annotations
 

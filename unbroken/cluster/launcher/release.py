@@ -1,4 +1,8 @@
-"""Hold a restart back until the stopped workers have released their devices."""
+"""Hold a restart back until the stopped workers have released their devices.
+
+A driver may need seconds to free a killed worker's device memory. A new worker that started at once
+would fail for lack of memory, and use up another restart.
+"""
 
 from __future__ import annotations
 

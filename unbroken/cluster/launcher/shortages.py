@@ -1,4 +1,8 @@
-"""Give the job our memory or disk space after it has failed for lack of them (I23)."""
+"""Give the job our memory or disk space after it has failed for lack of them (I23).
+
+Snapshots, peer copies and hot standbys take host memory beside the job's own. If the OOM killer has
+ended a worker, a restart with all of them in place would end in the same way.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Stop the workers at a signal, a spent budget or a person's request, within their grace period."""
+"""Stop the workers at a signal, a spent budget or a person's request, within their grace period.
+
+When Slurm sends SIGTERM before a job's time limit, for example, the launcher passes it on, and the
+workers save and exit. If they have not exited when the grace period ends, it saves what the agent
+holds of their state, and kills them.
+"""
 
 from __future__ import annotations
 

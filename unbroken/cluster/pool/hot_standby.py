@@ -47,6 +47,8 @@ MAX_LOG_CHARS = 300
 
 
 class _Standby(NamedTuple):
+    """One hot standby: its process, the pipe for its orders, and what it was started for."""
+
     process: ForkedProcess
     orders: Connection
     group: int
