@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from msgspec.structs import asdict, replace
+from rich.text import Text
 
 from unbroken.cli.output import console, print_json, print_rows, say, styled, table_of
 from unbroken.cli.progress import showing_progress
@@ -128,7 +129,7 @@ def _print(overview: Overview, price: Money | None, most_nodes: int | None) -> N
             out.print(styled(run.name, _STYLES[concern.level], f": {advice}"))
     has_jobs = any(run.job for run in overview.runs)
     header = ["run", "state", *["job"] * has_jobs, *tables.FIGURES]
-    rows = (
+    rows: list[list[str | Text]] = [
         [
             run.name,
             styled(run.state, _STYLES[run.level]),
@@ -136,7 +137,7 @@ def _print(overview: Overview, price: Money | None, most_nodes: int | None) -> N
             *tables.figures(run),
         ]
         for run in overview.runs
-    )
+    ]
     table = table_of(header, rows, pad_edge=False)
     table.columns[0].overflow = "fold"
     out.print("", table, sep="\n")

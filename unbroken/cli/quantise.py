@@ -67,13 +67,24 @@ def _print(made: Quantisation) -> None:
     from unbroken.store.commits.quantise import in_words
 
     fate = "would be quantised" if made.dry_run else "quantised"
-    changed = [(one, fate, in_words(one.loss) if one.loss else "") for one in made.quantised]
-    unchanged = [(one, "unchanged", "; ".join(one.reasons)) for one in made.stays]
-    rows = [
-        (str(one.step), str(one.generation), size(one.size_bytes), what, why)
-        for one, what, why in (*changed, *unchanged)
+    changed = [
+        (
+            one.step,
+            one.generation,
+            size(one.size_bytes),
+            fate,
+            in_words(one.loss) if one.loss else "",
+        )
+        for one in made.quantised
     ]
-    rows.sort(key=lambda row: int(row[0]))
+    unchanged = [
+        (one.step, one.generation, one.size_bytes, "unchanged", "; ".join(one.reasons))
+        for one in made.stays
+    ]
+    rows = [
+        (str(step), str(generation), size(size_bytes), what, why)
+        for step, generation, size_bytes, what, why in sorted(changed + unchanged)
+    ]
     console().print(table_of(("step", "generation", "size", "", ""), rows))
     if made.quantised and not made.dry_run:
         console().print(

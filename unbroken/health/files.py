@@ -77,7 +77,7 @@ def write_bytes(path: Path, data: bytes, flags: int, mode: int = 0o666) -> None:
 
 
 @contextlib.contextmanager
-def opened(path: Path, flags: int, mode: int = 0o666) -> Iterator[int]:
+def opened(path: str | Path, flags: int, mode: int = 0o666) -> Iterator[int]:
     """Open a bare descriptor. A file object would make up to four more calls on a shared folder."""
     fd = os.open(path, flags, mode)
     try:

@@ -125,6 +125,11 @@ def current_pid() -> int:
     return os.getpid()
 
 
+def parent_pid() -> int:
+    """Return the parent's process id."""
+    return os.getppid()
+
+
 def boot_id() -> str:
     """Return the id of this boot of the host. Process ids are only comparable within one boot."""
     return kernel_text("/proc/sys/kernel/random/boot_id").strip() or "unknown"
