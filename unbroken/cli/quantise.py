@@ -68,13 +68,7 @@ def _print(made: Quantisation) -> None:
 
     fate = "would be quantised" if made.dry_run else "quantised"
     changed = [
-        (
-            one.step,
-            one.generation,
-            size(one.size_bytes),
-            fate,
-            in_words(one.loss) if one.loss else "",
-        )
+        (one.step, one.generation, one.size_bytes, fate, in_words(one.loss) if one.loss else "")
         for one in made.quantised
     ]
     unchanged = [
