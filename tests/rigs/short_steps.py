@@ -1,5 +1,6 @@
 """Make a test's steps count as short from the second on, however long they take."""
 
+from unbroken.training import timing
 from unbroken.training.own_loops import step_queue
 from unbroken.training.rescue import budget
 from unbroken.training.session import interval_tuner
@@ -20,4 +21,6 @@ def meet_every(monkeypatch, num_steps):
     monkeypatch.setattr(interval_tuner, "MAX_QUIET_STEPS", num_steps - 1)
     monkeypatch.setattr(interval_tuner, "MAX_QUIET_S", 1e6)
     monkeypatch.setattr(step_queue, "OVERDUE_S", 1e6)
+    # A busy machine pauses the thread, and such a pause would be journalled as an evaluation.
+    monkeypatch.setattr(timing, "MIN_PAUSE_S", 1e6)
     monkeypatch.setattr(memory_schedule, "is_affordable", lambda *_: False)

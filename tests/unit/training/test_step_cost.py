@@ -12,12 +12,15 @@ from tests.rigs import cost_clock
 from tests.rigs.scripts_in_process import Script
 from tests.rigs.short_steps import count_as_short, meet_every
 from tests.rigs.trailed_job import train
+from unbroken.agent.client import AgentClient
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.ports import COST_CLOCK
+from unbroken.core.protocol.messages import Journal
 from unbroken.data import fetch_watch
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.snapshots.free_cores import FreeCores
+from unbroken.training.timing import EvaluationTimer
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -150,6 +153,22 @@ def test_I30_short_steps_make_few_calls_and_the_meter_sees_them(
     assert (ours.total - plain.total) / MEETING_EVERY <= 300
     # Only the frames that lead to the meter, each entered once.
     assert ours.unmetered.total() / MEETING_EVERY <= 22, ours.unmetered
+
+
+def test_pauses_between_short_steps_need_no_messages_of_their_own(directory, tmp_path, monkeypatch):
+    meet_every(monkeypatch, MEETING_EVERY)
+    monkeypatch.setattr(
+        EvaluationTimer, "laps", lambda _, ends_s: [(number, 1.0) for number in range(len(ends_s))]
+    )
+    sent, send = [], AgentClient.send
+
+    def counted(client, message, *args, **kwargs):
+        sent.append(message)
+        return send(client, message, *args, **kwargs)
+
+    monkeypatch.setattr(AgentClient, "send", counted)
+    loop_job(tmp_path, 2 * MEETING_EVERY, 1, lambda: None, True)
+    assert 0 < sum(isinstance(message, Journal) for message in sent) < MEETING_EVERY
 
 
 @JOBS

@@ -123,13 +123,13 @@ class JournalClient:
         After a failure, also record when the lost step has been recomputed.
         """
         folded = msgspec.structs.replace(applied, units=fold_digests(applied.units))
-        self._write_soon(
+        self.write_soon(
             *self._records(step, attempt, [folded], [now_s]), *self._caught_up(step, now_s)
         )
 
     def quiet_steps(self, first: int, steps: Sequence[Applied], ends_s: Sequence[float]) -> None:
         """Record consecutive steps without digests, which come after all recomputed ones."""
-        self._write_soon(*self._records(first, 0, steps, ends_s))
+        self.write_soon(*self._records(first, 0, steps, ends_s))
 
     def _records(
         self, first: int, attempt: int, steps: Sequence[Applied], ends_s: Sequence[float]
@@ -166,7 +166,7 @@ class JournalClient:
         if with_step:
             if self.keeps_backlog:
                 self._uncovered_events.append(event)
-            self._write_soon(event)
+            self.write_soon(event)
             return
         facts = {
             key: fact[:MAX_FACT_CHARS] if isinstance(fact, str) else fact
@@ -184,7 +184,8 @@ class JournalClient:
             self.write()
             self._unsent = None
 
-    def _write_soon(self, *records: Record) -> None:
+    def write_soon(self, *records: Record) -> None:
+        """Like `write`, but inside `in_one_message` the records wait for its end."""
         if self._unsent is None:
             self.write(*records)
         else:

@@ -232,7 +232,7 @@ class StepJournal:
 
     def _time_quiet_steps(self, first: int, ends_s: Sequence[float]) -> None:
         for number, seconds in self._timer.laps(ends_s):
-            self._client.write(EVALUATION.record(first + number, {"seconds": seconds}))
+            self._client.write_soon(EVALUATION.record(first + number, {"seconds": seconds}))
 
     def _review_step(self, applied: Applied, now_s: float) -> None:
         if self._recomputed is not None or self._counters.step == self.plan.step + 1:
