@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from tests.rigs.recorded import RecordedJob
-from unbroken.training.launches.recorded_launch import _DECODER
+from unbroken.training.launches.job_logs import _DECODER
 from unbroken.worker.job_files.logs import Length
 from unbroken.worker.job_files.undo import SavedFiles
 from unbroken.worker.job_files.versions import Displaced

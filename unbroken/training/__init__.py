@@ -6,6 +6,7 @@ rescue                 turns the last boundary into a snapshot after a failure
 snapshots, integrity   take snapshots, and check the numbers
 recovery               reads a stored state
 launches               compares a start with the earlier ones
+observer               the events through which the job's files and `unbroken check` take part
 collectives            connects the ranks
 
 Decisions that span several modules:

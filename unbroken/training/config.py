@@ -508,6 +508,11 @@ class RunConfig:
     """Options set outside the script, such as "keep=5 from UNBROKEN_KEEP"."""
 
     @property
+    def is_rehearsal(self) -> bool:
+        """The steps are only computed again, for `unbroken check` or `unbroken materialize`."""
+        return self.trial is not None or self.replay is not None
+
+    @property
     def rules(self) -> Keep:
         """The retention rules."""
         return Keep(
@@ -568,27 +573,26 @@ def configure(
         | _of_replay(replay_in_force())
         | _of_trial(trial_in_force())
     )
-    is_special = "replay" in values or "trial" in values
-    values["is_paced"] = found["lose_at_most"].origin == "default" and not is_special
-    values["keeps_history"] = found["keep"].origin == "default" and not is_special
+    is_rehearsal = "replay" in values or "trial" in values
+    if is_rehearsal:
+        values |= {"log_to": (), "snapshot_every": "off", "steer": False}
+    values["is_paced"] = found["lose_at_most"].origin == "default" and not is_rehearsal
+    values["keeps_history"] = found["keep"].origin == "default" and not is_rehearsal
     values["is_collective_timeout_set"] = found["collective_timeout"].origin != "default"
     values["is_watch_set"] = sets_watch(found["anomalies"].given)
     return _config(values, tuple(_describe_origin(one) for one in found.values() if one.is_foreign))
 
 
 def _of_replay(replay: Replay | None) -> dict[str, Any]:
-    """Return the overrides for a replay: stop at its step, write to its lineage and log to
-    no sink.
-    """
+    """Return the overrides for a replay: stop at its step, and write to its lineage."""
     if replay is None:
         return {}
     ends = {
         "total_steps": replay.step,
         "milestone_every": replay.step,
-        "snapshot_every": "off",
         "keep": 1,
     }
-    return {"replay": replay, "lineage": replay.lineage, "resume": "must", "log_to": (), **ends}
+    return {"replay": replay, "lineage": replay.lineage, "resume": "must", **ends}
 
 
 def _of_trial(trial: Trial | None) -> dict[str, Any]:
@@ -600,10 +604,8 @@ def _of_trial(trial: Trial | None) -> dict[str, Any]:
     private = {
         "lineage": MAIN_LINEAGE,
         "resume": "auto",
-        "log_to": (),
         "copy_to": None,
         "archive": "off",
-        "snapshot_every": "off",
         "keep": 100,  # a removal would race with the copies of the folder
     }
     steps = 10**9 if trial.is_open_ended else trial.last_step

@@ -205,7 +205,7 @@ def test_long_epochs_are_cut_and_the_trial_ends_in_time(tmp_path, monkeypatch):
     course = TrialCourse(trial, SimpleNamespace(monotonic=lambda: 10.0 * step))
     while not course.ends_at(step):
         step += 1
-        course.saves(step, SimpleNamespace(share=lambda own, _: [own]))
+        course.wants_milestone(step, SimpleNamespace(share=lambda own, _: [own]))
     assert (step, PROGRESS.cuts) == (17, {8, 12, 16})
 
     text = "for epoch in range(3):\n    for _ in range(99):\n        update(torch.randn(4, 8))"

@@ -287,7 +287,7 @@ class Relaunch:
             Refused: The launch is another experiment.
         """
         own = _Assessment(start=Start(reason=reason_after(None)))
-        is_first = not self._has_opened and config.trial is None and config.replay is None
+        is_first = not self._has_opened and not config.is_rehearsal
         if exchange.rank == 0 and is_first:
             own = self._assess(folder, config, plan, job)
         of_ranks = exchange.share(own, _Assessment)
@@ -327,7 +327,7 @@ class Relaunch:
 
     def opened(self, folder: str, config: RunConfig, plan: Plan, rank: int) -> None:
         """Record this launch, once the run exists."""
-        if rank == 0 and not self._has_opened and config.trial is None and config.replay is None:
+        if rank == 0 and not self._has_opened and not config.is_rehearsal:
             now = structs.replace(
                 self._now,
                 lineage=config.lineage,

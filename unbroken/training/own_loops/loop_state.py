@@ -29,7 +29,7 @@ from unbroken.state.rng import RngState
 from unbroken.state.training_state import TrainingState
 from unbroken.state.walks import changing
 from unbroken.training.config import RunConfig
-from unbroken.training.launches.recorded_launch import JobLogs
+from unbroken.training.launches.job_logs import JobLogs
 from unbroken.training.live_state import device_of
 from unbroken.training.own_loops.ddp_buckets import (
     BucketOrder,
@@ -166,7 +166,8 @@ class LoopState:
         names = self._config.variables.saved
         self._named = NamedState(self.parts, self._wrappers, names, objects, self.device)
         lengths = self._saved.get("log_lengths", b"")
-        self.logs = JobLogs(lengths, generation.plan, session.exchange, completed)
+        keeper = session.context.launch.keeper
+        self.logs = JobLogs(lengths, generation.plan, session.exchange, keeper, completed)
         self._data.log_lengths = self.logs.state
 
     def hold(self, on_rewind: Callable[[], None]) -> Rewind:

@@ -118,7 +118,7 @@ class Rescuer:
         is_sharded = self._live.state.is_sharded
         self._budget.has_replicas = connections.exchange.world_size > 1 and not is_sharded
         address = None
-        if config.rescue and config.replay is None and config.trial is None:
+        if config.rescue and not config.is_rehearsal:
             recorder = Recorder(self._live, COST_CLOCK, self._budget)
             try:
                 self._client = _RescueClient(settings, connections, plan, recorder, self._gate)

@@ -46,7 +46,6 @@ from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.turned_off import REMEDY
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.internal_faults import is_fault_of_snapshot
-from unbroken.training.launches import recorded_launch
 from unbroken.training.progress import Applied
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation, Handover, Owed
@@ -220,7 +219,7 @@ class Checkpointer:
         saving = self._context.saving
         self._attempt(self._for_memory, self._collect_trailed)
         # While the script saves in the background, only an older snapshot would repeat that save.
-        is_held = recorded_launch.holds_snapshots()
+        is_held = self._context.holds_snapshots()
         outlook = self.tuner.look_ahead(self.snapshots.slots, self.generation, is_held=is_held)
 
         # The two sums compare the ranks' newest snapshots. After a new snapshot, computing them
@@ -260,7 +259,7 @@ class Checkpointer:
         """
         return (
             COST_CLOCK.monotonic() - self._schedule.saved_s >= OWN_SAVE_GAP_S
-            and recorded_launch.has_newer_save(self.weight_bytes)
+            and any(one.wants_checkpoint(self.weight_bytes) for one in self._context.observers)
             and not self.snapshots.slots.is_writing()
         )
 
@@ -490,7 +489,8 @@ class Checkpointer:
         """
         # Attaching needs all ranks, so it stays outside the part that one rank may turn off.
         self.attach_group()
-        recorded_launch.forget_saves()
+        for observer in self._context.observers:
+            observer.checkpointing()
         capture = partial(
             self._capture, milestone=milestone, wait_s=wait_s, explicit=explicit, overlap=overlap
         )
@@ -629,7 +629,7 @@ class Checkpointer:
         self._collect_trailed()
         self._memory.begin(point)
         # A save may have begun since the flags went out. Without our part, no restart resumes here.
-        if not self.snapshots.has_spare_slot() or recorded_launch.holds_snapshots():
+        if not self.snapshots.has_spare_slot() or self._context.holds_snapshots():
             return
         if recorded is not None and self._memory.prefers_trailing():
             self._trail(point, recorded, began_s)

@@ -31,8 +31,11 @@ from unbroken.training.connections import Connections
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.launches.going_back import choose_head, current_head, on_branch
 from unbroken.training.launches.moved_folder import agree_on_folder
+from unbroken.training.launches.recorded_launch import LaunchObserver
 from unbroken.training.launches.relaunch import JobFacts, Relaunch
+from unbroken.training.observer import Observer
 from unbroken.training.session.driver import Driver
+from unbroken.training.session.trial_course import TrialCourse
 from unbroken.training.settings import RunSettings
 from unbroken.worker.attach.history import note_branch
 from unbroken.worker.exitcode import use_exit_codes
@@ -74,6 +77,10 @@ class RunContext:
         self.connections = Connections(self.settings)
         self.live = live
         self.driver = driver
+        self.launch = LaunchObserver(is_own_loop=driver.is_followed)
+        self.observers: list[Observer] = [self.launch]
+        if config.trial is not None:
+            self.observers.append(TrialCourse(config.trial, clock))
         self.moments = {"process": began_s}
         self.saving = OptionalPart("saving", is_own=is_own_fault)
         self.recording = OptionalPart("the recording of metrics and timings", is_own=is_own_fault)
@@ -90,6 +97,10 @@ class RunContext:
     @property
     def exchange(self) -> Exchange:
         return self.connections.exchange
+
+    def holds_snapshots(self) -> bool:
+        """Return True while an observer needs a restart to begin at an older snapshot."""
+        return any(observer.holds_snapshots() for observer in self.observers)
 
     @property
     def collective_timeout_s(self) -> float:

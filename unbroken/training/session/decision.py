@@ -37,8 +37,7 @@ def is_allowed(finding: Finding, config: RunConfig) -> bool:
 
     A trial of `unbroken check` and a replay always go on, because they exist to show the effect.
     """
-    is_rehearsal = config.trial is not None or config.replay is not None
-    return is_rehearsal or finding.needs is None or finding.needs in config.permissions
+    return config.is_rehearsal or finding.needs is None or finding.needs in config.permissions
 
 
 def require_allowed(

@@ -104,7 +104,7 @@ class IntervalTuner:
         self.grace = GraceCheck()
         self._journal = journal
         self.timings = Timings()
-        steers = config.steer and is_first and config.replay is None and config.trial is None
+        steers = config.steer and is_first
         self.steering: Steering | None = None
         if steers:
             self.steering = Steering(settings, plan, counters, self.timings, began_s)

@@ -41,7 +41,6 @@ from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.together import as_step_lost, together
 from unbroken.training.integrity.flips import flip_bit
 from unbroken.training.internal_faults import is_own_fault
-from unbroken.training.launches import recorded_launch
 from unbroken.training.launches.attempts import tell_launcher_of_end
 from unbroken.training.pace import PaceMeter
 from unbroken.training.recovery.memory import mismatched
@@ -59,7 +58,6 @@ from unbroken.training.session.grace import SAVE_SHARE_OF_GRACE, grace_period_s
 from unbroken.training.session.memory_reports import DeviceReports, report_set_up
 from unbroken.training.session.stages import Stages
 from unbroken.training.session.step_journal import StepJournal
-from unbroken.training.session.trial_course import TrialCourse
 from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.training.snapshots.trailing import BoundaryRecord
 from unbroken.training.timing import total_steps
@@ -94,7 +92,7 @@ class Session:
         self.context = context
         self.heartbeat = context.connections.watchdog.heartbeat
         self.stop = StopRequest(context.settings.clock)
-        self.stop.is_saving = recorded_launch.is_saving
+        self.stop.is_saving = lambda: any(one.delays_stop() for one in context.observers)
         self.stop.save_wait_s = SAVE_SHARE_OF_GRACE * grace_period_s()
         self.is_closed = False
         self.is_superseded = False
@@ -109,8 +107,7 @@ class Session:
         self._pace = PaceMeter(self.heartbeat, context.settings.clock)
         self._stages = Stages(context)
         self._compiled = CompileCaches(context.settings.directory, context.settings.clock)
-        trial = context.config.trial
-        self._trial = None if trial is None else TrialCourse(trial, context.settings.clock)
+        self._observers = context.observers
         self._checkpointer: Checkpointer | None = None
         self._driver = context.driver
         self._owner = os.getpid()
@@ -171,7 +168,8 @@ class Session:
                 if cause.keeps_state:
                     generation = stages.keep(cause, plan, generation)
                 else:
-                    recorded_launch.end_set_up()
+                    for observer in self._observers:
+                        observer.restoring()
                     plan, restorer = stages.load(plan)
                     generation = stages.verify(plan, restorer, generation)
                 stages.open(cause, generation)
@@ -228,12 +226,10 @@ class Session:
                 self.recover(Start())
             else:
                 join()
-            recorded_launch.run_opened(
-                self.context.settings.directory,
-                self.generation.plan,
-                self.exchange.rank,
-                is_own_loop=self.context.settings.is_followed,
-            )
+            for observer in self._observers:
+                observer.opened(
+                    self.context.settings.directory, self.generation.plan, self.exchange.rank
+                )
             self.stop.install()
             if join is None:
                 self.enter()
@@ -246,7 +242,8 @@ class Session:
         except BaseException:  # the agent and the other ranks must not wait for this one
             self._release()
             raise
-        recorded_launch.all_ranks_opened()
+        for observer in self._observers:
+            observer.all_ranks_opened()
         self._compiled.open()
         atexit.register(self._at_exit)
         if earlier is not None and earlier.is_active:
@@ -264,16 +261,15 @@ class Session:
             put_off: Postpone a periodic snapshot to the next boundary.
         """
         context = self.context
-        trial = self._trial
         step = self.counters.step
-        if trial is not None and trial.saves(step, self.exchange):
+        if any(one.wants_milestone(step, self.exchange) for one in self._observers):
             self.checkpointer.request(SaveRequest(milestone=True, wait=True))
         if flags.stop and environment(LAUNCH_FILE):  # the launcher has named a shorter limit
             context.connections.link.is_aloud = False
         with self._recording(flags, is_resumable=not put_off, early=False) as record:
             stop = self.checkpointer.boundary(flags, record, last=last, put_off=put_off)
-            if trial is not None and self.exchange.rank == 0:
-                trial.copy(step, context.settings.directory)
+            for observer in self._observers:
+                observer.passed(step, context.settings.directory, self.exchange.rank)
         if self._device_reports is not None and step > self.generation.plan.step:
             self._device_reports.stepped()
         if step > self.generation.plan.step:
@@ -287,7 +283,7 @@ class Session:
         # Another job owns the run now, so nothing that this one computes can be saved.
         if self.context.connections.link.fenced:
             raise Fenced(self.context.connections.link.fenced)
-        return stop or (trial is not None and trial.finishes(step, is_last=last))
+        return stop or any(one.ends_training(step, is_last=last) for one in self._observers)
 
     def before_evaluation(self, flags: Flags) -> None:
         """Protect the step just applied during its evaluation or save.
@@ -318,8 +314,9 @@ class Session:
             self.first_results,
         )
         with self.heartbeat.within(Phase.SAVE):
-            recorded_launch.reached_boundary(self.counters.step, early=early)
-            if recorded_launch.holds_snapshots():
+            for observer in self._observers:
+                observer.reached(self.counters.step, early=early)
+            if self.context.holds_snapshots():
                 is_resumable = False  # a restart from here would not repeat that save
             if not settings.policy.continues:  # such a policy outlives the script's groups
                 require_intact_groups(settings.device)
@@ -377,7 +374,8 @@ class Session:
         self.stop.obeyed()
         with self.heartbeat.within(Phase.SAVE):
             self.stop.wait_for_saves()
-        recorded_launch.warn_of_running_saves()
+        for observer in self._observers:
+            observer.stopping()
         self._is_cut_short = True
         self.close()
         step, committed = self.counters.step, self.context.connections.link.committed
@@ -481,9 +479,11 @@ class Session:
             if is_whole and not self._is_cut_short:
                 tell_launcher_of_end()
                 if not self.paused_by:
-                    recorded_launch.run_finished(self.counters.step)
+                    for observer in self._observers:
+                        observer.finished(self.counters.step)
         finally:
-            recorded_launch.run_closed()
+            for observer in self._observers:
+                observer.closed()
             self._release()
 
     def _journal_pause(self) -> None:

@@ -22,6 +22,7 @@ from unbroken.core.ports import Clock
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.observer import Observer
 
 MAX_TRAINING_S = 120.0
 MAX_EPOCH_S = 30.0
@@ -31,7 +32,7 @@ checkpoints first removes one at its third save.
 """
 
 
-class TrialCourse:
+class TrialCourse(Observer):
     """Decides at which steps one trial of `unbroken check` saves and ends.
 
     All ranks make the same calls, and get the same answers.
@@ -49,14 +50,15 @@ class TrialCourse:
         if trial.is_open_ended:
             _notice_evaluations()
 
-    def saves(self, step: int, exchange: Exchange) -> bool:
-        """Call at each boundary. Returns True if this step needs a checkpoint."""
+    def wants_milestone(self, step: int, exchange: Exchange) -> bool:
         if self._trial.is_open_ended:
             self._observe(step, exchange)
         return step in self._trial.saved_steps or step in self._course.points or self.ends_at(step)
 
-    def copy(self, step: int, directory: str) -> None:
-        """Copy the run folder if this step stands for a kill. Call on rank 0 after a boundary."""
+    def passed(self, step: int, directory: str, rank: int) -> None:
+        """Copy the run folder if this step stands for a kill."""
+        if rank != 0:
+            return
         trial = self._trial
         copies = trial.copies if step == trial.kill_step else ()
         if step in self._course.points:
@@ -66,8 +68,7 @@ class TrialCourse:
         if trial.is_open_ended:
             Path(trial.course_file).write_bytes(msgspec.json.encode(self._course))
 
-    def finishes(self, step: int, *, is_last: bool) -> bool:
-        """Call after each boundary. Returns True if the process must exit now."""
+    def ends_training(self, step: int, *, is_last: bool) -> bool:
         if is_over := is_last or self.ends_at(step):
             self._trial.note_end()
         return is_over

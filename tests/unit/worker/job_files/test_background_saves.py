@@ -13,12 +13,13 @@ from types import SimpleNamespace
 import pytest
 
 from tests.rigs.waiting import wait_until
-from unbroken.training.launches import recorded_launch
+from unbroken.training.launches.recorded_launch import LaunchObserver
 from unbroken.worker.job_files import background
 from unbroken.worker.job_files.current import before_native_write
 from unbroken.worker.preempt import StopRequest
 
 PATH = "step-2.pt"
+OBSERVER = LaunchObserver(is_own_loop=True)
 
 
 @pytest.fixture
@@ -99,7 +100,7 @@ def serve_queue(gate):
     orders = queue.Queue()
     in_thread(save_orders, orders)
     in_thread(lambda: gate.wait() and orders.put(None))
-    wait_until(lambda: not recorded_launch.is_saving(), "the thread waits for an order")
+    wait_until(lambda: not OBSERVER.delays_stop(), "the thread waits for an order")
 
 
 OTHERS = {
@@ -129,10 +130,10 @@ def warnings_of_restart(job, step, capsys):
 def test_a_save_holds_snapshots_and_a_stop_until_it_ends(job, gate, name, capsys):
     with job.start():
         train_and_start(job, lambda: SAVES[name](gate))
-        assert recorded_launch.holds_snapshots() and recorded_launch.is_saving()
+        assert OBSERVER.holds_snapshots() and OBSERVER.delays_stop()
         gate.set()
-        wait_until(lambda: not recorded_launch.is_saving(), "the save has ended")
-        assert not recorded_launch.holds_snapshots()
+        wait_until(lambda: not OBSERVER.delays_stop(), "the save has ended")
+        assert not OBSERVER.holds_snapshots()
         wait_until(lambda: not os.listdir(job.run / ".launch/background"), "its note is gone")
     assert not warnings_of_restart(job, 4, capsys)
 
@@ -174,7 +175,7 @@ def test_a_half_written_file_is_gone_if_its_save_is_repeated(job, gate, capsys):
 def test_other_work_is_left_alone(job, gate, name, capsys):
     with job.start():
         train_and_start(job, lambda: OTHERS[name](gate))
-        assert not recorded_launch.holds_snapshots() and not recorded_launch.is_saving()
+        assert not OBSERVER.holds_snapshots() and not OBSERVER.delays_stop()
     assert not warnings_of_restart(job, 4, capsys)
 
 
@@ -185,8 +186,8 @@ def test_saves_in_every_step_leave_room_for_snapshots(job):
         for _ in job.steps(4):
             gate = threading.Event()
             future = pool.submit(save, gate, PATH)
-            held.append(recorded_launch.holds_snapshots())
-            assert recorded_launch.is_saving()
+            held.append(OBSERVER.holds_snapshots())
+            assert OBSERVER.delays_stop()
             gate.set()
             future.result()
     assert held == [True, False, False, False]
@@ -195,10 +196,10 @@ def test_saves_in_every_step_leave_room_for_snapshots(job):
 def test_a_save_without_an_end_holds_snapshots_only_for_a_while(job, gate):
     with job.start():
         train_and_start(job, lambda: as_task(save, gate, PATH))
-        assert recorded_launch.holds_snapshots()
+        assert OBSERVER.holds_snapshots()
         later_s = job.files.background.clock.monotonic() + background.MAX_HOLD_S
         job.files.background.clock = SimpleNamespace(monotonic=lambda: later_s + 1)
-        assert not recorded_launch.holds_snapshots() and recorded_launch.is_saving()
+        assert not OBSERVER.holds_snapshots() and OBSERVER.delays_stop()
 
 
 def upload(pipe):
@@ -212,17 +213,17 @@ def test_a_child_counts_if_it_saves_or_is_given_a_checkpoint(job):
         Path(PATH).write_bytes(b"weights")
         for path, counts in ((PATH, True), ("notes.txt", False)):
             with subprocess.Popen(f"cat - {path} >copy 2>&1", shell=True, stdin=subprocess.PIPE):
-                assert recorded_launch.is_saving() == counts
-            assert not recorded_launch.is_saving()
+                assert OBSERVER.delays_stop() == counts
+            assert not OBSERVER.delays_stop()
         for is_daemon in (False, True):
             ours, theirs = multiprocessing.Pipe()
             context = multiprocessing.get_context("fork")
             child = context.Process(target=upload, args=(theirs,), daemon=is_daemon)
             child.start()
-            is_saving = recorded_launch.is_saving()
+            is_saving = OBSERVER.delays_stop()
             ours.send(None)
             child.join()
-            assert is_saving != is_daemon and not recorded_launch.is_saving()
+            assert is_saving != is_daemon and not OBSERVER.delays_stop()
 
 
 @pytest.mark.parametrize(("save_s", "waited_s"), [(0, 0), (15, 15), (100, 20)])
@@ -243,11 +244,11 @@ def test_an_order_for_a_lasting_writer_is_a_save_until_its_file_is_written(job, 
         if exists:
             Path(PATH).write_bytes(b"older")
         train_and_start(job, lambda: orders.put((PATH, 2)))
-        assert not recorded_launch.is_saving(), "an evaluator gets no content"
+        assert not OBSERVER.delays_stop(), "an evaluator gets no content"
         orders.put((PATH, b"weights"))
-        assert recorded_launch.holds_snapshots()
+        assert OBSERVER.holds_snapshots()
         assert [orders.get()[0], orders.get()[0]] == [PATH, PATH]
         Path("part").write_bytes(b"weights")
         os.replace("part", PATH)
-        assert not recorded_launch.is_saving()
+        assert not OBSERVER.delays_stop()
     orders.close()
