@@ -50,7 +50,7 @@ class Finding(Struct, frozen=True):
         reason: A clause that names it, such as "`loader.table` could not be restored".
         advice: Sentences that tell the user what to do. They are not journalled.
         needs: The word of `if_changed` without which training may not go on, if any.
-        is_seen: Of a suspicion: it follows from a differing value or a shortcut, and is printed.
+        is_seen: Of a suspicion: it follows from a differing value, and is printed.
     """
 
     evidence: Evidence

@@ -117,7 +117,6 @@ Saving and restoring:
     loader_registry          patches the loaders
     loader_tracker           the position of one loader
     loader_methods           the loaders' own iterators, below that patch
-    iterator_factory         avoids a long replay, if the script keeps its data position itself
     iterator_stubs           replaces unsaved parts of an iterator that is about to be discarded
     new_loaders              loaders that the loop builds during training
     new_optimizers           optimizers that it builds

@@ -4,16 +4,15 @@ A generator or an `enumerate` cannot be saved. But the restarted script creates 
 taking the same number of items from it leads to the same position. That is called a *replay*:
 
     first start    start(iterable), then next() 40 times; state() is saved, with "count": 40
-    restart        set_goal(saved state), start(iterable), skip_to(40), finish_replay()
+    restart        set_goal(saved state), start(iterable), advance(40), finish_replay()
 
 A DataLoader below the iterator does not load the replayed batches (see `passes`). Any other
-iterator computes its items again. Three cases need more than counting:
+iterator computes its items again. Two cases need more than counting:
 
 - The iterator draws from the global random generators. Their states are saved for its first item
   and its latest ones, and are put back during the replay. A shuffle buffer also needs all those in
   between: see `data.draw_log`.
 - A generator fails because the loop's body does not run between its items. See `BodyStandIn`.
-- The replay would take minutes. See `Cursor.skip_to` and `iterator_factory`.
 
 A snapshot may name the class `Cursor` with its module, so neither can be renamed.
 """
@@ -25,7 +24,7 @@ import io
 import itertools
 import operator
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from inspect import isgeneratorfunction
 from types import FrameType, GeneratorType
 from typing import Any, NamedTuple, SupportsIndex
@@ -34,17 +33,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from unbroken.core.interpreter.meter import metered, unmetered_next
-from unbroken.core.log import logger
 from unbroken.core.ports import COST_CLOCK
 from unbroken.data.draw_log import DrawLog
 from unbroken.data.failed import loaded
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.integrations.loops import frames
-from unbroken.integrations.loops.iterator_factory import (
-    ITEMS_PER_BOOKMARK,
-    Bookmark,
-    IteratorFactory,
-)
 from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.loader_tracker import (
     FetchGoal,
@@ -54,19 +47,12 @@ from unbroken.integrations.loops.loader_tracker import (
 )
 from unbroken.integrations.loops.passes import Pass
 from unbroken.state.packing import fingerprint_of
-from unbroken.worker.stepped_down import allows_shortcuts
 
 MAX_DRAWS = 8
 """For how many of an iterator's latest items the global random generators are saved (10 KB each).
 
 They are also saved for the first item. Items that draw no random numbers do not count.
 """
-
-MAX_READING_S = 120.0
-"""If a replay would take longer, the restart tries to rebuild the iterator at a later position."""
-
-TRIAL_S = 2.0
-"""How long a replay runs before its total duration is estimated."""
 
 MAX_COUNTER = 10**9
 """A generator's larger integers are not compared after a replay, because they may be timestamps."""
@@ -115,14 +101,12 @@ class Cursor:
         origin: The object that `iter()` was called on, if a restart may call it again.
         count: The number of items taken so far.
         goal: During a restart, the saved `state` that the replay has to reach. Otherwise None.
-        factory: Rebuilds the iterator at a later position, if its arguments may hold a position.
         is_abandoned: The loop that was reading this cursor has ended.
         reading_s: The time spent on the items. The first item is left out, because it may start
             workers or fill a buffer. So is the first item of a replay, which may reopen a loader
             that the script's set-up has begun to read.
         num_timed: The number of items that `reading_s` covers.
         body_stand_in: During a replay, what to do if the iterator raises an error.
-        took_short_cut: A restart has rebuilt the iterator with `factory`, instead of replaying it.
         was_sent: The script has sent a value into the generator, so no replay leads to its state.
     """
 
@@ -130,13 +114,12 @@ class Cursor:
         self.origin = origin
         self.count = 0
         self.goal: Mapping[str, Any] | None = None
-        self.factory: IteratorFactory | None = None
         self.is_abandoned = False
         self.reading_s = 0.0
         self.num_timed = 0
         self._count_at_replay = 0
         self.body_stand_in: BodyStandIn | None = None
-        self.took_short_cut = self._uses_stand_in = self.was_sent = False
+        self._uses_stand_in = self.was_sent = False
         self._taken_in_step = (0, 0)
         """The last step in which the script took items, and how many. Snapshots store this pair."""
         self._iterator: Any = None
@@ -295,12 +278,6 @@ class Cursor:
         if self.goal is not None and self.count in self.goal["draws"]:
             streams.write(self.goal["draws"][self.count])
         before = {} if self._fetches else streams.read()
-        factory = None if self.goal or self._fetches else self.factory
-        arguments = (
-            factory.read_arguments(self.count)
-            if factory and not self.count % ITEMS_PER_BOOKMARK
-            else {}
-        )
         began_s = COST_CLOCK.monotonic()
         # The script's own time must not count as unbroken's overhead. A `Pass` excludes it itself.
         item = (next if type(self._iterator) is Pass else unmetered_next)(self._iterator)
@@ -310,8 +287,6 @@ class Cursor:
         # If a DataLoader is below this cursor, its tracker records digests and generators instead.
         if LOADERS.num_fetches == fetches and not self._fetches:
             self._last_digest = batch_digest(item)
-            if factory:
-                factory.record(self.count, self._last_digest, arguments)
             if fingerprint_of(before) != fingerprint_of(streams.read()):
                 first, *others = [*self._streams_before_item.items(), (self.count, before)]
                 self._streams_before_item = dict([first, *others[-MAX_DRAWS:]])
@@ -374,7 +349,7 @@ class Cursor:
             "draw_log": {}
             if loaders and all(one["is_direct"] for one in loaders)
             else self._draws.state(),
-        } | (self.factory.state() if self.factory else {})
+        }
 
     def counters(self) -> dict[str, int]:
         """Return the live integer variables of the script's generator below this cursor.
@@ -382,7 +357,7 @@ class Cursor:
         A restart compares them after the replay. The search stops at any iterator that is neither
         built in nor a generator, because a thread may be reading ahead below it.
         """
-        is_comparable = not (self._is_builtin_sequence or self.took_short_cut or LOADERS.is_resplit)
+        is_comparable = not (self._is_builtin_sequence or LOADERS.is_resplit)
         for member in self.inner_iterators() if is_comparable else ():
             if type(member).__module__ not in ("builtins", "itertools", __name__):
                 break
@@ -440,69 +415,6 @@ class Cursor:
         while self.count < count and next(self, _END) is not _END:
             pass
 
-    def skip_to(self, count: int, make_undo: Callable[[], Callable[[], None]]) -> None:
-        """Like `advance`, but if that would take minutes, try to continue from a saved bookmark.
-
-        `make_undo` returns a function that undoes all later changes to the script's objects. That
-        function is called if the attempt fails.
-        """
-        factory, goal = self.factory, self.goal
-        if factory is not None and goal is not None and not LOADERS.is_resplit:
-            factory.load(goal)
-            bookmarks = factory.bookmarks_between(self.count, count)
-            if bookmarks and allows_shortcuts() and not self._reaches_soon(bookmarks[0].taken):
-                digests = {
-                    number: digest
-                    for bookmark in bookmarks
-                    for number, digest in enumerate(bookmark.digests, bookmark.taken + 1)
-                    if number <= count
-                }
-                digests |= {count: goal["digest"]} if count == goal["count"] else {}
-                self._try_bookmark(factory, bookmarks[0], digests, make_undo())
-        self.advance(count)
-
-    def _reaches_soon(self, count: int) -> bool:
-        """Advance to `count`, or return False once the rest would exceed `MAX_READING_S`."""
-        timed_before, before_s = self.num_timed, self.reading_s
-        while self.count < count and next(self, _END) is not _END:
-            num_timed, spent_s = self.num_timed - timed_before, self.reading_s - before_s
-            if spent_s >= TRIAL_S and spent_s * (count - self.count) > MAX_READING_S * num_timed:
-                return False
-        return True
-
-    def _try_bookmark(
-        self,
-        factory: IteratorFactory,
-        bookmark: Bookmark,
-        digests: Mapping[int, str],
-        undo: Callable[[], None],
-    ) -> None:
-        """Switch to an iterator that is rebuilt at `bookmark`, if it yields the expected items.
-
-        `digests` maps a count of items to the digest of the last of them. After a difference or an
-        error, the old iterator is put back, and `undo` is called.
-        """
-        first, taken, streams = self._iterator, self.count, LOADERS.streams.read()
-        # Any error is possible, because the script's code may not be meant to be called like this.
-        with suppress(Exception):
-            self._iterator, self.count = factory.make(bookmark), bookmark.taken
-            for count, digest in digests.items():
-                self.advance(count)
-                if (self.count, self._last_digest) != (count, digest):
-                    break
-            else:
-                self._replaced_iterators.append(first)
-                self.took_short_cut = True
-                return
-        self._replaced_iterators.append(self._iterator)
-        self._iterator, self.count = first, taken
-        LOADERS.streams.write(streams)
-        undo()
-        logger.info(
-            f"`{factory.text}` does not continue from its changed arguments, "
-            "so its items are read again from the first."
-        )
-
     def goal_for(self, tracker: LoaderTracker) -> FetchGoal | None:
         """Return what the replay still has to fetch from a loader, or None if it has no such goal.
 
@@ -539,8 +451,6 @@ class Cursor:
         has_same_fetches = [*filter(None, self._fetches.values())] == [*filter(None, saved_fetches)]
         self.goal = None
         self._streams_before_item = dict(goal["draws"])
-        if self.factory is not None:
-            self.factory.load(goal)
         return (
             has_same_fetches and self.count == goal["count"] and self._last_digest == goal["digest"]
         )

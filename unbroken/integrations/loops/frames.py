@@ -6,16 +6,17 @@ needs a call of the C API, and the copy must be emptied after each use. This mod
 
 from __future__ import annotations
 
+import ast
 import ctypes
 import inspect
 import sys
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Any
 
 from unbroken.integrations.loops.liveness import ALL_VARIABLES, Names, Scope
-from unbroken.integrations.loops.sites import SOURCES
+from unbroken.integrations.loops.sites import SOURCES, own_nodes
 
 _F_LOCALS_IS_COPY = sys.version_info < (3, 13)
 """Whether `f_locals` of a function is a copy. PEP 667 has made it a view."""
@@ -72,6 +73,23 @@ def live_in(frame: FrameType) -> Names | None:
     scope = scope_of(frame)
     source = SOURCES.get(frame.f_code.co_filename)
     return source.liveness(scope).at_line(frame.f_lineno) if source and scope else None
+
+
+def last_assigned(name: str, frame: FrameType) -> ast.expr | None:
+    """Return the expression of the last assignment to `name` above the frame's line, or None."""
+    scope, found = scope_of(frame), None
+    for node in own_nodes(scope) if scope else ():
+        match node:
+            case ast.Assign(targets=[ast.Name(id=target)]) | ast.AnnAssign(ast.Name(id=target)):
+                found = node.value if target == name and node.lineno < frame.f_lineno else found
+    return found
+
+
+def new_iterator(node: ast.expr, frame: FrameType) -> Iterator[Any]:
+    """Evaluate an expression with a frame's variables, and return an iterator over the result."""
+    code = compile(ast.Expression(node), frame.f_code.co_filename, "eval")
+    variables = frame.f_globals | read(frame, Names({ALL_VARIABLES}))
+    return iter(eval(code, variables))  # noqa: S307  a part of the running script
 
 
 def is_under_construction(value: Any) -> bool:

@@ -12,7 +12,6 @@ the records in a long list (see `state.discovery.audit`).
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
 import sys
@@ -34,8 +33,6 @@ from unbroken.data.loader_graph import objects_below
 from unbroken.integrations.loops.cursors import Cursor, is_raw_iterator
 from unbroken.integrations.loops.sites import SOURCES
 from unbroken.state.discovery import entries, origins
-from unbroken.state.discovery.decoder import Decoder, put_state
-from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import MAX_ITEMS, MAX_OBJECTS, ObjectGraph, label_of
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
@@ -223,30 +220,6 @@ class LoopGraph(ObjectGraph):
     def is_saved_elsewhere(self, path: str) -> bool:
         """Return True for a path that the user has excluded, or that a loader's position saves."""
         return self.selected.leaves(path) or is_tracked(self.objects.get(path))
-
-    def make_undo(self) -> Callable[[], None]:
-        """Return a function that undoes all later changes to holders, generators and files."""
-        contents: list[tuple[Any, Any]] = [
-            (value, entries.items_of(value) if isinstance(before, list) else self.entries_of(value))
-            for value, before in self.holders.values()
-        ]
-        states = []
-        for value in self.with_state.values():
-            with contextlib.suppress(OSError):
-                states.append((value, state_of(value)))
-
-        def undo() -> None:
-            decoder = Decoder(self, [], torch.device("cpu"))
-            for value, content in contents:
-                if isinstance(content, list):
-                    decoder.fill(value, content)
-                else:
-                    decoder.assign(value, content or {})
-            for value, state in states:
-                if state is not None:
-                    put_state(value, state)
-
-        return undo
 
     @property
     def loaders(self) -> dict[str, DataLoader[Any]]:

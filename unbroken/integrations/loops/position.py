@@ -33,8 +33,8 @@ from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.options.permissions import Permission
 from unbroken.integrations.loops.cursors import BodyStandIn, Cursor
+from unbroken.integrations.loops.frames import last_assigned, new_iterator
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.iterator_factory import last_assigned, new_iterator
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.pauses import stop_variables
@@ -297,7 +297,7 @@ class Resume:
             count = level.cursor.goal["count"] - (not self.is_innermost_depth(depth))
             saved = self.position.levels[depth].top or self.position.now
             with self._with_body_stand_in(saved, Stack(levels, level.live_around), level):
-                level.cursor.skip_to(count, self._graph.make_undo)
+                level.cursor.advance(count)
 
     def restore_top(self, depth: int, stack: Stack) -> None:
         """Restore variables, loaders and generators to the start of an outer iteration."""
@@ -341,14 +341,6 @@ class Resume:
         LOADERS.is_replaying = False
         LOADERS.take_step_batches()
 
-    @property
-    def short_cuts(self) -> list[str]:
-        """The source text of the iterators that were rebuilt at a bookmark instead of replayed."""
-        factories = (
-            cursor.factory for cursor in self._replayed_cursors.values() if cursor.took_short_cut
-        )
-        return [factory.text for factory in factories if factory is not None]
-
     @contextlib.contextmanager
     def _with_body_stand_in(
         self, saved: SavedCapture, stack: Stack, level: Level | None = None
@@ -369,7 +361,7 @@ class Resume:
 
         for cursor, (node, frame) in made.items():
             if node is not None:
-                cursor.body_stand_in = BodyStandIn(partial(new_iterator, node, frame, {}), restore)
+                cursor.body_stand_in = BodyStandIn(partial(new_iterator, node, frame), restore)
         try:
             yield
         finally:

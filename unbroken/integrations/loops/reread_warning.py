@@ -9,12 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import GeneratorType
 
-from torch.utils.data import IterableDataset
-from torch.utils.data.dataloader import _BaseDataLoaderIter
-
 from unbroken.core.log import logger
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.passes import Pass
 
 MIN_ITEMS = 8
 """The cost is reported once it has been measured on this many items."""
@@ -24,17 +20,8 @@ SLOW_ITEM_S = 0.02
 
 READ_AGAIN = (
     "A restart reads {name} again up to its position, which takes {bound} {seconds:.2f} s for "
-    "each 1,000 items so far. {advice}"
-)
-
-USE_LOADER = (
-    "To avoid that, use a DataLoader of a map-style dataset, or make the iterator from a variable "
-    "that holds its position, as in `batches(start=step)`."
-)
-
-ASSIGN_ITERATOR = (
-    "In a new run, its DataLoader skips those batches if each training gets its iterator from a "
-    "statement such as `batches = iter(loader)`, after any earlier training."
+    "each 1,000 items so far. A restart skips the batches of a map-style DataLoader, if the "
+    "training iterates over that loader itself."
 )
 
 
@@ -52,18 +39,7 @@ class RereadWarning:
         for name, cursor in cursors.items():
             if name not in self._checked_names and cursor.count >= MIN_ITEMS:
                 self._checked_names.add(name)
-                if not any(_has_bookmark(one) and _reads(one, cursor) for one in cursors.values()):
-                    _report(name, cursor)
-
-
-def _has_bookmark(cursor: Cursor) -> bool:
-    """Return True if a restart could rebuild this iterator near its position instead."""
-    return cursor.factory is not None and bool(cursor.factory.bookmarks)
-
-
-def _reads(outer: Cursor, cursor: Cursor) -> bool:
-    """Return True if `outer` is `cursor`, or wraps it directly."""
-    return outer is cursor or outer.inner_iterators()[0] is cursor
+                _report(name, cursor)
 
 
 def _report(name: str, cursor: Cursor) -> None:
@@ -80,21 +56,11 @@ def _report(name: str, cursor: Cursor) -> None:
         name=name,
         bound="at least" if has_workers else "about",
         seconds=1000 * item_s,
-        advice=ASSIGN_ITERATOR if _reads_map_style(cursor) and not streams else USE_LOADER,
     )
     if item_s >= SLOW_ITEM_S:
         logger.warning(text)
     elif streams or any(map(_computes_items, cursor.inner_iterators())):
         logger.info(text)
-
-
-def _reads_map_style(cursor: Cursor) -> bool:
-    """Return True if the items come from a DataLoader of a map-style dataset."""
-    return any(
-        issubclass(type(member), Pass | _BaseDataLoaderIter)
-        and not isinstance(member._dataset, IterableDataset)
-        for member in cursor.inner_iterators()
-    )
 
 
 def _computes_items(member: object) -> bool:

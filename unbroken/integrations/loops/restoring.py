@@ -93,7 +93,6 @@ class Restorer(InitialEntriesDecoder):
         self._setup_variables = graph.variables
         # Tells whether the option `variables` leaves a path to the script, so it is not restored.
         self._is_excluded = graph.selected.leaves
-        self._make_undo = graph.make_undo
         self._saved = saved
         self._goals = goals
         self._replayed_cursors = replayed_cursors
@@ -409,8 +408,7 @@ class Restorer(InitialEntriesDecoder):
         # captures were saved with.
         is_final = count == goal.get("count_before", goal["count"])
         wanted = goal["count"] if is_final else min(count, goal["count"])
-        # `skip_to` may try a short cut. If that fails, it reverts the script's objects.
-        self._replayed_cursors[number].skip_to(wanted, self._make_undo)
+        self._replayed_cursors[number].advance(wanted)
         return self._replayed_cursors[number]
 
 

@@ -54,12 +54,6 @@ NOT_REACHED = (
     "{way_out}"
 )
 
-
-SHORT_CUT = "{iterators} is assumed to have no state beside its arguments"
-SHORT_CUT_ADVICE = (
-    "Reading it from the start would take minutes, so it continues from the position in its "
-    "arguments. A few items were compared."
-)
 NOT_RESTORED = "{} could not be restored"
 LEAVE_IT = "If the training does not depend on it, set UNBROKEN_VARIABLES=-NAME."
 LEAVE_OUT_TOGETHER = "Make all ranks leave out a batch together."
@@ -216,12 +210,6 @@ class LoopResumer:
         self.resume.restore_snapshot(Stack(self._levels, live))
         self._require_loader_positions()
         findings = self._loop.state.findings
-        if iterators := ", ".join(f"`{text}`" for text in self.resume.short_cuts):
-            findings.add(
-                Finding.suspected(
-                    SHORT_CUT.format(iterators=iterators), SHORT_CUT_ADVICE, is_seen=True
-                )
-            )
         saved = self._loop.rank_state
         optimizers = self._trained.optimizers.values()
         restore_value("the gradients", lambda: restore_gradients(optimizers, saved["gradients"]))

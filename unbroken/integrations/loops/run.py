@@ -25,7 +25,7 @@ import os
 import traceback
 from collections.abc import Iterator, Mapping
 from types import FrameType
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -52,7 +52,6 @@ from unbroken.integrations.loops.indirect_loops import (
     inner_sites,
     training_bindings,
 )
-from unbroken.integrations.loops.iterator_factory import factory_of
 from unbroken.integrations.loops.late_opening import EnteredLoop, SetupEnded
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
@@ -281,10 +280,6 @@ class LoopRun(Adapter):
         LOADERS.streams = self.own_loop.streams
         LOADERS.may_skip = self.own_loop.may_skip
         root = self._levels[0]
-        # For `it = batches(state)` in the set-up, a restart may repeat the call at a later state.
-        for name, value in self._graph.variables.items():
-            if type(value) is Cursor and name in root.live_at_head:
-                self._attach_factory(value, ast.Name(name))
         try:
             # Only the loop's range tells whether a finished run gets more epochs. See `over`.
             self._may_be_extended = (
@@ -449,19 +444,7 @@ class LoopRun(Adapter):
             level.stop = iterable[-1] + level.step if iterable else level.first
             if self._pending_resume is not None:
                 self._pending_resume.resume.adjust_range_goal(level, iterable)
-        elif level is self._levels[0] and issubclass(type(iterable), Iterator):
-            node = cast(ast.For, level.site.node).iter
-            # If the body also reads the iterator's variable, `start` has attached the factory.
-            if not isinstance(node, ast.Name) or node.id not in level.live_at_head:
-                self._attach_factory(level.cursor, node)
         return _Iterations(self, level, level.cursor.start(() if self.is_finished else iterable))
-
-    @guarded
-    def _attach_factory(self, cursor: Cursor, node: ast.expr) -> None:
-        """Let a restart evaluate `node` again instead of a long replay. See `iterator_factory`."""
-        cursor.factory = factory_of(node, self._levels[0].frame)
-        # The factory refers to the frame, whose variables must be freed when its function returns.
-        self.exits.callback(setattr, cursor, "factory", None)
 
     @metered
     def next_iteration(self) -> bool:

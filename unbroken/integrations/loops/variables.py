@@ -130,9 +130,6 @@ class LoopVariables:
     def remember_top(self, level: Level, streams: RngState) -> None:
         """Record the state at the start of an outer iteration, to which a restart goes first."""
         level.top = self.capture(level.live_at_head, is_snapshot=False)
-        if level is self._levels[0]:
-            for factory in filter(None, (cursor.factory for cursor in level.top.cursors)):
-                factory.outer_bookmarks = factory.bookmarks
         level.top_loaders = {
             one.path: one.own_state()
             for one in LOADERS.trackers.values()

@@ -1,5 +1,6 @@
-"""A restart reads an iterator from its start. Only in place of minutes of reading does it make the
-iterator again from the position that the program holds, and then it says so.
+"""A restart reads an iterator from its start, even if the program holds its position.
+
+The iterator may have further state, which only all earlier items lead to.
 """
 
 import itertools
@@ -114,6 +115,14 @@ state = 0
 loader = batches(state)
 """
     + WITH_NEXT,
+    "a count that shows only after many items": """
+def batches(state):
+    for num_read, number in enumerate(itertools.count(state)):
+        yield rows(number) * (1 + (num_read > 27)), number + 1
+state = 0
+loader = batches(state)
+"""
+    + WITH_NEXT,
     "a call that works only once": """
 made = []
 def batches(state):
@@ -146,37 +155,23 @@ def slow_items(monkeypatch):
     )
 
 
-def prepared_by_last_restart(script, capfd):
+def prepared_by_last_restart(script):
     """Fail after steps 13 and 26, compare with the plain script, and count the rows read again."""
     expected = script.plain()
     assert script.attached(fail_after=14, every=13) is None
     assert script.attached(fail_after=14, every=13) is None
     (script.folder / "prepared").write_text("")
-    before = capfd.readouterr().err
     assert script.attached(every=13) == expected
     assert script.num_updates == 4
     assert script.certificate().grade != "inexact"
-    said = before + capfd.readouterr().err
-    assert "WARNING" not in said
-    return len((script.folder / "prepared").read_text()) - 4, said
-
-
-@pytest.mark.parametrize("name", HOLD_IT)
-def test_I25_a_short_cut_is_named_in_the_log_and_the_certificate(tmp_path, capfd, name, slow_items):
-    script = Script(tmp_path, ROWS + HOLD_IT[name])
-    again, said = prepared_by_last_restart(script, capfd)
-    assert again <= (16 if "epochs" in name else 10)  # two of them show how slow they are
-    assert "again" not in said and "would take minutes" in said
-    assert any("no state beside its arguments" in one for one in script.certificate().unchecked)
+    return len((script.folder / "prepared").read_text()) - 4
 
 
 @pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("name", HOLD_IT)
-def test_I13_a_restart_reads_quick_items_from_the_start(tmp_path, capfd, name):
-    script = Script(tmp_path, ROWS + HOLD_IT[name])
-    again, said = prepared_by_last_restart(script, capfd)
-    assert again == 26 and "would take minutes" not in said
-    assert not any("no state beside its arguments" in one for one in script.certificate().unchecked)
+def test_I13_a_restart_reads_the_items_from_the_start(tmp_path, capfd, name):
+    assert prepared_by_last_restart(Script(tmp_path, ROWS + HOLD_IT[name])) == 26
+    assert "WARNING" not in capfd.readouterr().err
 
 
 def test_I13_a_limit_around_a_slow_iterator_does_not_count_anew(tmp_path, capfd, slow_items):
@@ -187,10 +182,8 @@ def test_I13_a_limit_around_a_slow_iterator_does_not_count_anew(tmp_path, capfd,
 
 
 @pytest.mark.parametrize("name", LACK_A_PART)
-def test_I13_a_position_that_leads_to_other_items_is_not_used(tmp_path, capfd, name, slow_items):
-    again, said = prepared_by_last_restart(Script(tmp_path, ROWS + LACK_A_PART[name]), capfd)
-    assert again >= 26
-    assert "`batches(state)` does not continue" in said
+def test_I13_a_slow_iterator_keeps_its_state_beside_the_position(tmp_path, name, slow_items):
+    assert prepared_by_last_restart(Script(tmp_path, ROWS + LACK_A_PART[name])) == 26
 
 
 RETURNS_ITS_ITERATOR = """
