@@ -36,14 +36,10 @@ second protects it:
     unbroken run {arguments}"""
 
 NO_COMMAND = """\
-unbroken cannot protect it, because it needs a `for` or `while` statement \
-that reaches backward() and the step() of a torch optimizer by name. If that loop is in a \
-generator, read the generator with a `for` statement. Otherwise make the script resume from its \
-own checkpoints, or use unbroken.follow. See docs/attach.md"""
-
-NO_OPTIMIZER = """\
-unbroken cannot protect it: it has found the loop, which either runs outside the main thread or \
-begins before its torch optimizer exists. Make the script resume from its own checkpoints, or use \
+unbroken cannot protect it, because it needs a `for` or `while` statement in the main thread \
+that reaches backward() and the step() of a torch optimizer by name. That optimizer must exist \
+when the loop over the batches begins. If that loop is in a generator, read the generator with a \
+`for` statement. Otherwise make the script resume from its own checkpoints, or use \
 unbroken.follow. See docs/attach.md"""
 
 MANAGED = """\
@@ -167,18 +163,12 @@ def _warn_if_unprotected(warning: str = "") -> None:
 
 def _remedy(attachment: Attachment) -> str:
     # This module is loaded in the middle of torch's import.
-    from unbroken.integrations.loops import project
-    from unbroken.integrations.loops.flag_advice import packages_to_name
+    from unbroken.integrations.loops.project import missing_flags
 
     if attachment.is_managed:
         return MANAGED
     if not attachment.loops:
         return TURNED_OFF
-    packages = packages_to_name(sys._getframe())
-    if packages is None:
-        return NO_COMMAND
-    flags = [f"--loops-in {package}" for package in packages]
-    if not flags and project.has_hooks and not project.opens_its_own_run():
-        return NO_OPTIMIZER
-    flags = flags or ["--loops"]
-    return COMMANDS.format(arguments=" ".join([*flags, attachment.arguments]))
+    flags = missing_flags(sys._getframe())
+    arguments = " ".join([*flags, attachment.arguments])
+    return COMMANDS.format(arguments=arguments) if flags else NO_COMMAND

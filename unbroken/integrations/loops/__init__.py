@@ -122,7 +122,6 @@ Saving and restoring:
     new_optimizers           optimizers that it builds
     more_epochs              continues a finished loop with more epochs or patience
     resplit                  converts a position to another number of ranks or batch size
-    upgrade                  what the runs of earlier releases need
     rank_drift               recovers after one rank has left out a batch
 
 Other kinds of loops:
@@ -139,5 +138,4 @@ Warnings and advice:
     late_modules             a module that is first imported during the training has state
     reread_warning           a restart would have to read an iterator again
     resume_option            how the program resumes from its own checkpoint, for a remedy
-    flag_advice              which flags would protect a loop that has no protection
 """

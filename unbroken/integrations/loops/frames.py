@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import ctypes
+import functools
 import inspect
 import sys
 import traceback
@@ -73,6 +74,18 @@ def live_in(frame: FrameType) -> Names | None:
     scope = scope_of(frame)
     source = SOURCES.get(frame.f_code.co_filename)
     return source.liveness(scope).at_line(frame.f_lineno) if source and scope else None
+
+
+def nodes_at_line(frame: FrameType) -> list[ast.stmt | ast.expr]:
+    """Return the statements and expressions that span a frame's line, from the outermost."""
+    scope = scope_of(frame)
+    return [] if scope is None else _spanning(scope, frame.f_lineno)
+
+
+@functools.lru_cache(maxsize=256)
+def _spanning(scope: Scope, line: int) -> list[ast.stmt | ast.expr]:
+    nodes = (one for one in own_nodes(scope) if isinstance(one, ast.stmt | ast.expr))
+    return [one for one in nodes if one.lineno <= line <= (one.end_lineno or 0)]
 
 
 def last_assigned(name: str, frame: FrameType) -> ast.expr | None:

@@ -26,7 +26,6 @@ the outer statement, only the number of items has to be saved, for `enumerate`.
 from __future__ import annotations
 
 import ast
-import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from types import FrameType, GeneratorType
@@ -35,7 +34,7 @@ from typing import TYPE_CHECKING, Any, cast
 from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.indirect_loops import training_bindings
 from unbroken.integrations.loops.pauses import is_pause
-from unbroken.integrations.loops.sites import SOURCES, last_name, own_nodes
+from unbroken.integrations.loops.sites import SOURCES, last_name
 
 if TYPE_CHECKING:  # it needs private names of torch, which the hooks have not checked yet
     from unbroken.integrations.loops.levels import Level
@@ -114,7 +113,9 @@ def runs_in(levels: Iterable[Level], frame: FrameType) -> bool:
     own += [one.generator.gi_frame for one in levels if one.generator is not None]
     while own and frame not in own:
         caller = frame.f_back
-        if caller is None or not any(isinstance(one, ast.YieldFrom) for one in _at_line(caller)):
+        if caller is None or not any(
+            isinstance(one, ast.YieldFrom) for one in frames.nodes_at_line(caller)
+        ):
             return False
         frame = caller
     return bool(own)
@@ -124,25 +125,13 @@ def is_only_run(frame: FrameType) -> bool:
     """Return True if the reader of a generator's frame runs it to its end, and drops its items."""
     if (reader := frame.f_back) is None:
         return False
-    statements = [one for one in _at_line(reader) if isinstance(one, ast.stmt)]
+    statements = [one for one in frames.nodes_at_line(reader) if isinstance(one, ast.stmt)]
     match [one for one in statements if not hasattr(one, "body")]:
         case [ast.Expr(ast.YieldFrom(ast.Call() as made))]:
             return last_name(made) == frame.f_code.co_name and is_only_run(reader)
         case [ast.Expr(ast.Call(function, [ast.Call() as made, *_]))]:
             return last_name(made) == frame.f_code.co_name and last_name(function) in _CONTAINERS
     return False
-
-
-def _at_line(frame: FrameType) -> list[ast.AST]:
-    """Return the statements and expressions that span the current line of a project's frame."""
-    scope = frames.scope_of(frame)
-    return [] if scope is None else _spanning(scope, frame.f_lineno)
-
-
-@functools.lru_cache(maxsize=64)
-def _spanning(scope: ast.AST, line: int) -> list[ast.AST]:
-    nodes = (one for one in own_nodes(scope) if isinstance(one, ast.stmt | ast.expr))
-    return [one for one in nodes if one.lineno <= line <= (one.end_lineno or 0)]
 
 
 def _inside_progress_bar(value: Any) -> Any:

@@ -174,11 +174,6 @@ def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
     return iterate(iterable, is_in_run=_run is not None)
 
 
-def iterator_in_loop(function: Callable[[Any], Any], iterable: Any) -> Any:
-    """Like `iterator`, for a call that is only a part of the value, as in `it = it or iter(x)`."""
-    return (iterator_in_setup if _run is None else iterator)(function, iterable)
-
-
 def iterator_in_generator(function: Callable[[Any], Any], iterable: Any) -> Any:
     """Like `iterator`, in a generator with a callback. One that only yields data gets no cursor."""
     if not _hooks_are_active():

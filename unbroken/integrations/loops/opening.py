@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+from collections.abc import Container
 
 import torch
 from torch.optim import Optimizer
@@ -35,8 +36,9 @@ from unbroken.integrations.loops.setup_iterators import keep_tracking
 from unbroken.integrations.loops.side_loops import SIDE_LOOPS
 from unbroken.integrations.loops.sites import Bindings, Site, steps_in_backward
 from unbroken.integrations.loops.trained_objects import TrainedObjects
-from unbroken.integrations.loops.upgrade import has_run_without, megatron_classes_for
 from unbroken.state.discovery.selected import Variables
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import Options, configure
 from unbroken.training.own_loops.joins import Block, open_blocks
 from unbroken.training.session.session import has_open_session
@@ -68,10 +70,9 @@ def open_run(loop: EnteredLoop, inner: Site | None) -> LoopRun | None:
     assert coming is not None, "the hooks check the attachment"
     directory = coming.directory
     # Release 0.6.0 did not open these loops, and has given the folder to an inner or a later one.
-    if is_late and has_run_without(directory, "opened"):
-        return None
     has_generator = site.is_in_generator or (bindings is not None and generator_call(site))
-    if has_generator and has_run_without(directory, "found"):
+    setting = "opened" if is_late else "found" if has_generator else ""
+    if setting and has_run(directory) and setting not in _stored_settings(directory):
         return None
     # After repeated errors of unbroken, the launcher may have turned this training's snapshots off.
     if is_plain(directory) and not fits_libraries(directory):
@@ -81,7 +82,7 @@ def open_run(loop: EnteredLoop, inner: Site | None) -> LoopRun | None:
     # going on without it would lose its steps, so the error is raised, and the launcher decides.
     found = OptionalPart(
         f"the protection of the loop at {site.place}", is_own=lambda _: not has_run(directory)
-    ).call(lambda: _find_objects(root, selected, bindings, directory))
+    ).call(lambda: _find_objects(root, selected, bindings))
     if found is None:
         train_without_run(directory, f"the search of the loop at {site.place} has failed")
         return None
@@ -118,6 +119,11 @@ def open_run(loop: EnteredLoop, inner: Site | None) -> LoopRun | None:
     return run
 
 
+def _stored_settings(directory: str) -> Container[str]:
+    """Return the names of the settings that `LoopRun.describe` has given this folder's run."""
+    return set(Repository.open(tier_at(directory)).facts.options["data"])
+
+
 def _is_last_statement(site: Site, block: Block) -> bool:
     """Return True if no code follows the loop inside the block.
 
@@ -132,11 +138,11 @@ def _is_last_statement(site: Site, block: Block) -> bool:
 
 
 def _find_objects(
-    root: Level, selected: Variables, bindings: Bindings | None, directory: str
+    root: Level, selected: Variables, bindings: Bindings | None
 ) -> tuple[LoopGraph, TrainedObjects]:
     """Walk the objects that the loop's variables lead to, and find what is trained among them."""
     variables = frames.read(root.frame, root.live_around)
-    engine_classes = megatron_classes_for(directory)
+    engine_classes = megatron_core.engine_classes()
     graph = LoopGraph(
         variables,
         root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None,

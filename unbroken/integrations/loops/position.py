@@ -45,8 +45,6 @@ from unbroken.state.discovery.comparison import checking
 from unbroken.training.session.older_checkpoints import OlderCheckpoint
 from unbroken.worker.signal_flags import keeping_signal_flags
 
-POSITION_VERSION = 2
-
 _OTHER_ITEMS = Finding.differed("an iterator did not repeat its items", needs=Permission.DATA)
 
 
@@ -100,7 +98,6 @@ class Position(msgspec.Struct):
             reading, by `LoaderTracker.key`.
         lost: The paths of the objects that may have changed but could not be saved.
         lost_data: The paths in `lost` that are known to be data which the training has changed.
-        version: 1 in release 0.1.0. See `upgrade`.
     """
 
     levels: list[SavedLevel]
@@ -109,7 +106,6 @@ class Position(msgspec.Struct):
     cursors: bytes
     loaders: bytes
     lost: list[str]
-    version: int = 1
     lost_data: list[str] = []
 
 
@@ -183,7 +179,6 @@ def position_of(
         _packed(states),
         _packed(loaders),
         lost,
-        POSITION_VERSION,
         [path for path in lost if path in (*also_lost, *lost_positions) or now.is_lost_data(path)],
     ), tensors
 

@@ -18,10 +18,12 @@ import os
 import re
 import sys
 import sysconfig
+import traceback
 from collections.abc import Iterable, Iterator
 from importlib.machinery import PathFinder
 from itertools import starmap
 from pathlib import Path
+from types import FrameType
 
 from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.interpreter.installed import is_in_site_packages, is_installed
@@ -93,17 +95,12 @@ def opens_its_own_run() -> bool:
 
 def includes(module: str, path: str) -> bool:
     """Return True if the module with this name and file is part of the project."""
-    if not may_include(module, path):
+    is_standard_library = path.startswith(_LIBRARY_FOLDERS) and not is_in_site_packages(path)
+    if is_standard_library or module.partition(".")[0] in FRAMEWORKS:
         return False
     # `megatron.core` is a library, although it shares its top-level package with training programs.
     is_named = module.partition(".")[0] in packages and not module.startswith("megatron.core")
     return is_named or module.startswith(ENGINES) or not is_installed(module, path)
-
-
-def may_include(module: str, path: str) -> bool:
-    """Return False for a module of the standard library or of one of `FRAMEWORKS`."""
-    is_standard_library = path.startswith(_LIBRARY_FOLDERS) and not is_in_site_packages(path)
-    return not is_standard_library and module.partition(".")[0] not in FRAMEWORKS
 
 
 def training_packages(script: str) -> set[str]:
@@ -117,6 +114,19 @@ def training_packages(script: str) -> set[str]:
     if any(starmap(_has_backward, _own_files(read(script), script, installed))):
         return set()
     return set(filter(has_training_loop, installed))
+
+
+def missing_flags(frame: FrameType) -> list[str]:
+    """Return the flags that would give hooks to the code which is training in `frame`.
+
+    `without_trainer` prints them when a job makes its first step without a run.
+    """
+    stack = (one for one, _ in traceback.walk_stack(frame))
+    files = {one.f_code.co_filename: str(one.f_globals.get("__name__")) for one in stack}
+    others = {name.partition(".")[0] for path, name in files.items() if not includes(name, path)}
+    if found := sorted(filter(has_training_loop, others - {*FRAMEWORKS, "__main__"})):
+        return [f"--loops-in {package}" for package in found]
+    return ["--loops"] if not has_hooks or opens_its_own_run() else []
 
 
 def is_left_to_trainer(package: str) -> bool:

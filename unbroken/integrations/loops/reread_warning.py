@@ -20,8 +20,8 @@ SLOW_ITEM_S = 0.02
 
 READ_AGAIN = (
     "A restart reads {name} again up to its position, which takes {bound} {seconds:.2f} s for "
-    "each 1,000 items so far. A restart skips the batches of a map-style DataLoader, if the "
-    "training iterates over that loader itself."
+    "each 1,000 items so far. To avoid that, read a DataLoader of a map-style dataset, in the "
+    "`for` statement or through `batches = iter(loader)`."
 )
 
 

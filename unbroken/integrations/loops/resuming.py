@@ -38,7 +38,6 @@ from unbroken.integrations.loops.skipping import (
     take_batches,
 )
 from unbroken.integrations.loops.trained_objects import TrainedObjects
-from unbroken.integrations.loops.upgrade import require_loader_positions
 from unbroken.integrations.loops.variables import LoopVariables
 from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.session.older_checkpoints import is_initial
@@ -110,7 +109,6 @@ class LoopResumer:
         source = saved["sequel"] if is_extended else saved
         tensors = [saved["tensors"][one] if type(one) is int else one for one in source["tensors"]]
         self.resume = Resume(graph, source["position"], tensors, loop.streams.device)
-        self._require_loader_positions()
 
     def begin(self) -> None:
         """Prepare for the script's code that runs again on the way to the saved position.
@@ -208,7 +206,6 @@ class LoopResumer:
     def finish(self, live: Names) -> None:
         """Restore variables, loaders and gradients, and report what could not be restored."""
         self.resume.restore_snapshot(Stack(self._levels, live))
-        self._require_loader_positions()
         findings = self._loop.state.findings
         saved = self._loop.rank_state
         optimizers = self._trained.optimizers.values()
@@ -242,11 +239,6 @@ class LoopResumer:
         if doubtful:
             findings.add(Finding.suspected(NOT_RESTORED.format(abbreviate(sorted(doubtful)))))
         findings.add(LOADERS.mismatch, lacks_loss=is_initial)
-
-    def _require_loader_positions(self) -> None:
-        options = self._loop.session.generation.plan.options
-        with uncatchable(leave=self._adapter.leave):
-            require_loader_positions(self.resume.position, options, self._directory)
 
     def not_reached_error(self) -> Refused:
         """Return the error for a restarted script that has not come to the saved loop."""

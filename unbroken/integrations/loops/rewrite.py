@@ -31,9 +31,8 @@ debuggers show the original source. These are all the changes:
 
 `line` is the line of the loop, and `number` is the condition's index in the loop's `Site.exits`.
 `loss` is hooked only in a loop that assigns it in several places, and `backward` only in a loop
-that never assigns it. A call of `iter` that is only a part of the assigned expression gets
-`hooks.iterator_in_loop` instead. In a `return` or an annotated assignment, it gets
-`hooks.iterator_in_setup`, and in a generator that can train only through a callback,
+that never assigns it. In a `return` or an annotated assignment, a call of `iter` gets
+`hooks.iterator_in_setup` instead, and in a generator that can train only through a callback,
 `hooks.iterator_in_generator`.
 
 A restart skips a loop that has finished, so the changes of `return` and `else` make it leave in the

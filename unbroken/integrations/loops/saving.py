@@ -95,7 +95,6 @@ class Capture:
         tensors, cursors: The tensors and cursors that `data` refers to by index.
         unsaved: The objects that cannot be saved, by path. `data` has only their class.
         referenced: The paths of the set-up's objects that `data` refers to.
-        tensor_paths, cursor_paths: The path of each item of `tensors` and `cursors`.
         unrestorable: The variables that contain something unsaved, each with the id of its value. A
             restart can restore one only if the script has bound it again by then.
         iterators: The instances of the script's own iterator classes, by id.
@@ -110,8 +109,6 @@ class Capture:
     cursors: list[Cursor] = field(default_factory=list)
     unsaved: dict[str, Any] = field(default_factory=dict)
     referenced: set[str] = field(default_factory=set)
-    tensor_paths: list[str] = field(default_factory=list)
-    cursor_paths: list[str] = field(default_factory=list)
     unrestorable: dict[str, int] = field(default_factory=dict)
     iterators: dict[int, EncodedIterator] = field(default_factory=dict)
     variable_parts: dict[str, list[UnsavedPart]] = field(default_factory=dict)
@@ -209,21 +206,8 @@ def capture(
         "has_container_attributes": True,
     }
     graph.large.report(zip(encoder.tensor_paths, encoder.tensors, strict=True))
-    return Capture(
-        data,
-        encoder.tensors,
-        encoder.cursors,
-        encoder.unsaved,
-        encoder.referenced,
-        encoder.tensor_paths,
-        encoder.cursor_paths,
-        encoder.unrestorable,
-        encoder.iterators,
-        encoder.variable_parts,
-        encoder.too_deep,
-        encoder.passes,
-        encoder.held_iterators,
-    )
+    encoder.captured.data = data
+    return encoder.captured
 
 
 def lost_paths(captured: Capture, remade_ids: Container[int]) -> list[str]:
@@ -247,7 +231,7 @@ def lost_paths(captured: Capture, remade_ids: Container[int]) -> list[str]:
 class LoopEncoder(InitialEntriesEncoder):
     """Extends the common encoder to variables, cursors, and loaders that the loop has built.
 
-    Use one encoder for one capture. Its public attributes become those of the `Capture`.
+    Use one encoder for one capture. It fills `captured` as it goes.
     """
 
     graph: LoopGraph
@@ -260,32 +244,31 @@ class LoopEncoder(InitialEntriesEncoder):
         self._remade_ids = remade
         self._is_in_loader = False
         self._num_unsavable = 0
-        self.unrestorable: dict[str, int] = {}
-        self.iterators: dict[int, EncodedIterator] = {}
         self._unsaved_parts: list[UnsavedPart] | None = None
         """Collects the unsaved parts of the iterator or variable that is being encoded."""
-        self.variable_parts: dict[str, list[UnsavedPart]] = {}
         self.initial_entries = graph.initial_entries
-        self.cursors: list[Cursor] = []
-        self.cursor_paths: list[str] = []
-        self.passes: list[LoaderTracker] = []
-        self.held_iterators: list[UnsavedPart] = []
+        self.captured = Capture(
+            tensors=self.tensors,
+            unsaved=self.unsaved,
+            referenced=self.referenced,
+            too_deep=self.too_deep,
+        )
 
     def variables(self, variables: Mapping[str, Any], before: Mapping[str, Any]) -> dict[str, Any]:
         """Encode one frame's variables. `before` has their values at the end of the set-up."""
         found = {}
-        self.variable_parts = {}
+        self.captured.variable_parts = {}
         for name, value in variables.items():
             if _is_unchanged(value, before.get(name, ABSENT)):
                 found[name] = ["same"]
                 self.referenced.add(self.graph.path_of(value) or "")
                 continue
             num_before = self._num_unsavable
-            self._unsaved_parts = self.variable_parts[name] = []
+            self._unsaved_parts = self.captured.variable_parts[name] = []
             found[name] = self.variable(name, value)
             self._unsaved_parts = None
             if self._num_unsavable > num_before:
-                self.unrestorable[name] = id(value)
+                self.captured.unrestorable[name] = id(value)
         return found
 
     def changes(self, path: str, holder: Holder) -> list[Any] | None:
@@ -326,7 +309,7 @@ class LoopEncoder(InitialEntriesEncoder):
             self._num_unsavable += 1
             return ["keep", name_of(type(value)), True]
         if type(value) is Pass and self._remade_ids is not None and (own := value.sole_tracker()):
-            self.passes.append(own)
+            self.captured.passes.append(own)
             return ["pass", own.key]
         if type(value) is not Cursor:
             return super().value(path, value, depth)
@@ -342,11 +325,10 @@ class LoopEncoder(InitialEntriesEncoder):
                 self.unsaved[path] = value
         if value.was_sent:
             self.unsaved[path] = value
-        self.cursors.append(value)
-        self.cursor_paths.append(path)
-        node = ["cursor", len(self.cursors) - 1, value.count, setup_path, origin]
+        self.captured.cursors.append(value)
+        node = ["cursor", len(self.captured.cursors) - 1, value.count, setup_path, origin]
         if path in self.unsaved and self._unsaved_parts is None:
-            self.held_iterators.append(UnsavedPart(node, path))
+            self.captured.held_iterators.append(UnsavedPart(node, path))
         return node
 
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
@@ -377,7 +359,7 @@ class LoopEncoder(InitialEntriesEncoder):
         if self._unsaved_parts is not None:
             self._unsaved_parts.append(UnsavedPart(node, path))
         elif is_raw_iterator(value):
-            self.held_iterators.append(UnsavedPart(node, path))
+            self.captured.held_iterators.append(UnsavedPart(node, path))
         return node
 
     def _optimizer(self, path: str, optimizer: Any, depth: int) -> list[Any] | None:
@@ -394,7 +376,7 @@ class LoopEncoder(InitialEntriesEncoder):
     def _iterator(self, path: str, value: Any, depth: int) -> list[Any] | None:
         """Encode an iterator by its attributes, and collect those that cannot be saved."""
         outer, self._unsaved_parts = self._unsaved_parts, []
-        self.iterators[id(value)] = EncodedIterator(value, self._unsaved_parts)
+        self.captured.iterators[id(value)] = EncodedIterator(value, self._unsaved_parts)
         node = super().mutable(path, value, depth)
         self._unsaved_parts = outer
         return node

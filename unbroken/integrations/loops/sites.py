@@ -392,14 +392,6 @@ class Source:
             for node in ast.walk(self._tree)
         )
 
-    def sites_around(self, line: int) -> list[Site]:
-        """Return the sites whose statement spans this line."""
-        return [
-            site
-            for site in self.sites.values()
-            if site.node.lineno <= line <= (site.node.end_lineno or 0)
-        ]
-
     def liveness(self, scope: Scope) -> Liveness:
         """Return the analysis of live variables for one of this file's scopes. It is cached."""
         if scope not in self._liveness:
@@ -809,8 +801,7 @@ def _kept_iterators(scope: Scope) -> Iterator[tuple[ast.expr, str]]:
     """
     for value in _kept_values(scope):
         for call in filter(_is_iter_call, _possible_values(value)):
-            # The call is the whole value in `it = iter(a)`, and a part in `it = it or iter(a)`.
-            yield call, "iterator" if call is value else "iterator_in_loop"
+            yield call, "iterator"
     # `return iter(a)` in a method `__iter__` gets no hook. Its result goes to the `iter` call or
     # the `for` statement that has invoked the method, and is counted there.
     for node in own_nodes(scope) if getattr(scope, "name", "") != "__iter__" else ():

@@ -11,13 +11,11 @@ correct it. Such a loop therefore gets no snapshots, and the next one follows th
 from __future__ import annotations
 
 import ast
-import functools
 from types import FrameType
 from typing import NamedTuple
 
 from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.liveness import Scope
-from unbroken.integrations.loops.sites import own_nodes
 
 
 class Place(NamedTuple):
@@ -35,8 +33,8 @@ def way_to(frame: FrameType, outer: FrameType) -> Way:
     callers = [frame]
     while callers[-1] is not outer and callers[-1].f_back is not None:
         callers.append(callers[-1].f_back)
-    found = ((frames.scope_of(one), one.f_lineno) for one in reversed(callers))
-    return tuple(Place(scope, _statement_at(scope, line)) for scope, line in found if scope)
+    scopes = ((frames.scope_of(one), one) for one in reversed(callers))
+    return tuple(Place(scope, _statement_of(one)) for scope, one in scopes if scope)
 
 
 def holds_earlier_result(before: Way, now: Way) -> bool:
@@ -48,8 +46,6 @@ def holds_earlier_result(before: Way, now: Way) -> bool:
     return True
 
 
-@functools.lru_cache(maxsize=256)
-def _statement_at(scope: Scope, line: int) -> ast.stmt | None:
-    statements = (one for one in own_nodes(scope) if isinstance(one, ast.stmt))
-    spanning = [one for one in statements if one.lineno <= line <= (one.end_lineno or 0)]
-    return spanning[-1] if spanning else None
+def _statement_of(frame: FrameType) -> ast.stmt | None:
+    inner_first = reversed(frames.nodes_at_line(frame))
+    return next((one for one in inner_first if isinstance(one, ast.stmt)), None)

@@ -6,7 +6,8 @@ the first resume is only inexact. Most of its builds did not save held state eit
 
 Up to 0.5.0, loop version 2, `--loops` found fewer loops and objects. For example, a script may have
 two loops, of which only the second was found. The first run folder then holds the second loop's
-state, which today's search would give to the first. Such a run is refused.
+state, which today's search would give to the first. Such a run is refused. A snapshot that lacks a
+loader's position needs no rule here: its replay differs, which stops any resume.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ IS_UPGRADED = "is_upgraded"
 are written once, and keep the old version.
 """
 
-_WAYS_OF_FINDING = ("search", "found", "held_engines", "endless_loaders")
+_WAYS_OF_FINDING = ("search", "found", "held_engines", "endless_loaders", "engine")
 """The settings of `LoopRun.describe` that a release up to 0.5.0 has added to the search."""
 
 
@@ -33,19 +34,15 @@ def is_before_0_6(options: Mapping[str, Any]) -> bool:
     return bool(options.get("loop_version", 1) < 3)
 
 
-def too_old(directory: str, what: str) -> Refused:
-    """Return the error for a run that cannot continue. `what` says what its release has done."""
-    return Refused(
-        f"{directory} was created by unbroken 0.5.0 or earlier, which {what}. Use a new run folder "
-        f"with UNBROKEN_START_FROM={directory}, or finish this run with unbroken 0.6.0"
-    )
-
-
 def require_same_search(directory: str, options: Mapping[str, Any], now: Mapping[str, Any]) -> None:
     """Raise Refused if the run's release did not find the loop that the settings `now` describe."""
     is_new = any(key in now and key not in options["data"] for key in _WAYS_OF_FINDING)
     if is_new and is_before_0_6(options):
-        raise too_old(directory, "did not find this loop or all that it trains")
+        raise Refused(
+            f"{directory} was created by unbroken 0.5.0 or earlier, which did not find this loop "
+            f"or all that it trains. Use a new run folder with UNBROKEN_START_FROM={directory}, or "
+            "finish this run with unbroken 0.6.0"
+        )
 
 
 def is_old(options: Mapping[str, Any]) -> bool:

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from tests.rigs.scripts_in_process import Script
-from unbroken.integrations.loops import reread_warning, setup_iterators
+from unbroken.integrations.loops import hooks, reread_warning, setup_iterators
 from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.training.own_loops import driver
 
@@ -104,9 +104,10 @@ def test_a_run_of_an_earlier_release_stops_and_says_why(tmp_path, set_up):
     with (
         mock.patch.object(driver, "LOOP_VERSION", 2),
         mock.patch.object(setup_iterators, "should_track", return_value=False),
+        mock.patch.object(hooks, "_will_train", return_value=False),
     ):
         script.attached(fail_after=14)
-    assert "0.5.0 or earlier" in script.refusal() and not script.num_updates
+    assert "did not repeat its items" in script.refusal() and not script.num_updates
     with mock.patch.dict(os.environ, UNBROKEN_IF_CHANGED="data"):
         script.attached(fail_after=14)
     assert script.attached() == expected
@@ -137,7 +138,7 @@ def test_an_iterator_that_is_read_again_gets_advice_that_fits(tmp_path, capsys, 
     monkeypatch.setattr(reread_warning, "SLOW_ITEM_S", 0.0)
     script_of(tmp_path, "import_training_code()\nbatches = [iter(new_loader())].pop()").attached()
     message = capsys.readouterr().err
-    assert "`batches = iter(loader)`" in message and "use a DataLoader" not in message
+    assert "`batches = iter(loader)`" in message
 
 
 TEST_DATA = """

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from tests.rigs.scripts_in_process import Script
-from unbroken.integrations.loops import position
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.loader_tracker import LoaderTracker
 from unbroken.training.own_loops import driver
 
@@ -39,12 +39,9 @@ for epoch in range(4):
 """
 
 
-def stopped_by_old_release(folder, text, position_version=1):
+def stopped_by_old_release(folder, text):
     script = Script(folder, text)
-    with (
-        mock.patch.object(driver, "LOOP_VERSION", 2),
-        mock.patch.object(position, "POSITION_VERSION", position_version),
-    ):
+    with mock.patch.object(driver, "LOOP_VERSION", 2):
         script.attached(fail_after=5)
     return script
 
@@ -54,20 +51,15 @@ def test_an_ordinary_loader_resumes_exactly(tmp_path, runtime):
     assert script.attached() == script.plain() and not script.findings()
 
 
-@pytest.mark.parametrize("names_attribute", [True, False])
-def test_an_idle_endless_pass_needs_the_name_of_its_attribute(tmp_path, runtime, names_attribute):
+def test_an_idle_endless_pass_resumes_without_the_name_of_its_attribute(tmp_path, runtime):
     state = LoaderTracker.state
 
     def old_state(tracker):
-        saved = state(tracker)
-        return saved if names_attribute else {k: v for k, v in saved.items() if k != "kept_in"}
+        return {key: one for key, one in state(tracker).items() if key != "kept_in"}
 
     with mock.patch.object(LoaderTracker, "state", old_state):
-        script = stopped_by_old_release(tmp_path, ENDLESS + WITH_VALIDATION, position_version=2)
-    if names_attribute:
-        assert script.attached() == script.plain() and not script.findings()
-    else:
-        assert "the position in validation" in script.refusal()
+        script = stopped_by_old_release(tmp_path, ENDLESS + WITH_VALIDATION)
+    assert script.attached() == script.plain() and not script.findings()
 
 
 @pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")
@@ -76,7 +68,9 @@ def test_an_idle_endless_pass_needs_the_name_of_its_attribute(tmp_path, runtime,
     [ENDLESS + BEFORE_THE_LOOP, STATEFUL + BEFORE_THE_LOOP, STATEFUL + IN_THE_LOOP],
     ids=["endless pass", "stateful", "stateful in the loop"],
 )
-def test_a_loader_without_a_position_is_refused_at_each_start(tmp_path, runtime, text):
-    script = stopped_by_old_release(tmp_path, text)
+def test_a_loader_without_a_position_stops_with_a_remedy_that_works(tmp_path, runtime, text):
+    with mock.patch.object(LOADERS, "track", return_value=None):  # as in 0.1.0
+        script = stopped_by_old_release(tmp_path, text)
     for _ in range(2):
-        assert f"UNBROKEN_START_FROM={script.run}" in script.refusal() and not script.num_updates
+        assert "UNBROKEN_IF_CHANGED=data" in script.refusal() and not script.num_updates
+    assert script.allowing("data") is not None and script.certificate().grade == "inexact"
