@@ -130,6 +130,8 @@ STOPPED = EventType[Mapping[str, str]]("stopped")
 """A stop on request: the `signal`, Slurm's `cause`, why the launcher wants a `restart`, or what the
 script was `paused_by`.
 """
+PAUSED = EventType[Open]("paused")
+"""The `exits` through which a pause has left a script's own loops, and the id of its `launch`."""
 CLOSED = EventType[Closed]("closed")
 
 

@@ -100,6 +100,7 @@ Running the training:
     run                      `LoopRun`, which turns the hooks' calls into steps and snapshots
     updates                  counts the optimizers' steps
     exit_causes              tells a pause from the end, where one condition stands for both
+    paused_launch            keeps an automatic restart from training on after a pause
     levels                   the nested loops that are running
     graph                    the objects that the set-up has made
     trained_objects          the models, optimizers and schedulers among them

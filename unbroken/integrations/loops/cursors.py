@@ -23,7 +23,7 @@ import gc
 import io
 import itertools
 import operator
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import isgeneratorfunction
 from types import FrameType, GeneratorType
@@ -107,6 +107,8 @@ class Cursor:
             that the script's set-up has begun to read.
         num_timed: The number of items that `reading_s` covers.
         body_stand_in: During a replay, what to do if the iterator raises an error.
+        sequence: The list or tuple that the start of an epoch has made for its batch loop, or else
+            empty. A restart makes it again with later weights, so its next item is compared.
         was_sent: The script has sent a value into the generator, so no replay leads to its state.
     """
 
@@ -114,6 +116,7 @@ class Cursor:
         self.origin = origin
         self.count = 0
         self.goal: Mapping[str, Any] | None = None
+        self.sequence: Sequence[Any] = ()
         self.is_abandoned = False
         self.reading_s = 0.0
         self.num_timed = 0
@@ -318,8 +321,8 @@ class Cursor:
         """Return the cursor's position for a snapshot. A restart passes it to `set_goal`.
 
         The keys are stored. "start" and "draws" are states of the global random generators,
-        "digest" identifies the last item, and "loaders" has an entry for each loader below the
-        cursor.
+        "digest" identifies the last item, "next" the next one of `sequence`, and "loaders" has an
+        entry for each loader below the cursor.
         """
         owned = self.owned_trackers()
         # "is_direct" lets a replay use placeholders instead of loading batches (see `passes`). That
@@ -343,6 +346,7 @@ class Cursor:
             "start": self._streams_at_start,
             "draws": self._streams_before_item,
             "digest": self._last_digest,
+            "next": self._next_digest(),
             "loaders": loaders,
             "taken": self._taken_in_step,
             "counters": self.counters(),
@@ -350,6 +354,9 @@ class Cursor:
             if loaders and all(one["is_direct"] for one in loaders)
             else self._draws.state(),
         }
+
+    def _next_digest(self) -> str:
+        return batch_digest(self.sequence[self.count]) if self.count < len(self.sequence) else ""
 
     def counters(self) -> dict[str, int]:
         """Return the live integer variables of the script's generator below this cursor.
@@ -452,7 +459,9 @@ class Cursor:
         self.goal = None
         self._streams_before_item = dict(goal["draws"])
         return (
-            has_same_fetches and self.count == goal["count"] and self._last_digest == goal["digest"]
+            has_same_fetches
+            and (self.count, self._last_digest) == (goal["count"], goal["digest"])
+            and goal.get("next") in (None, self._next_digest())
         )
 
 

@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from types import FrameType
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from unbroken.integrations.loops.levels import Level
-from unbroken.integrations.loops.pauses import is_pause, reasons_to_return
-from unbroken.integrations.loops.sites import SOURCES, ExitCondition, Site, unconverted
+from unbroken.integrations.loops.pauses import READINGS, is_pause, reasons_to_return
+from unbroken.integrations.loops.sites import SOURCES, ExitCondition, Site, last_name, unconverted
 
 Why = Literal["pause", "end", "unknown"]
 
@@ -51,7 +51,16 @@ def why_true(site: Site, condition: ast.expr, frame: FrameType) -> Why | None:
         return None
     inner = _names_in_call(function, call, names)
     values = [_UNKNOWN if end is None else evaluate(end, inner) for end in ends]
-    return "end" if any(values) else "pause"
+    for statement in cast(ast.FunctionDef, SOURCES[code.co_filename].scope_of(code)).body:
+        match statement:  # as in `elapsed = time.time() - began`
+            case ast.Assign([ast.Name(name)], value):
+                inner[name] = evaluate(value, inner, READINGS)
+    if any(value is not _UNKNOWN and value for value in values):
+        return "end"
+    # An end such as `has_converged()` cannot be repeated, but a clock or a file can be read again.
+    readings = (evaluate(one, inner, READINGS) for one in pauses)
+    is_due = any(value is not _UNKNOWN and value for value in readings)
+    return "pause" if is_due or not any(values) else "end"
 
 
 def cause_of_pause(
@@ -84,15 +93,19 @@ def cause_of_pause(
 _UNKNOWN = object()
 """The result of an expression that cannot be evaluated safely, such as a call.
 
-It is truthy, so `why_true` takes a condition that it cannot evaluate for the end of the training.
+It is truthy, so `why_true` takes an exit whose cause it cannot find for the end of the training.
 """
 
 
-def evaluate(node: ast.expr, names: dict[str, Any]) -> Any:
-    """Return the value of an expression of the script, or `_UNKNOWN` if it may have an effect."""
+def evaluate(node: ast.expr, names: dict[str, Any], calls: Container[str] = ()) -> Any:
+    """Return the value of an expression of the script, or `_UNKNOWN` if it may have an effect.
+
+    `calls` names the functions that have none.
+    """
     parts = list(ast.walk(node))
     used = (names.get(part.id) for part in parts if isinstance(part, ast.Name))
-    if not all(isinstance(part, _WITHOUT_EFFECT) for part in parts):
+    others = (part for part in parts if not isinstance(part, _WITHOUT_EFFECT))
+    if not all(isinstance(part, ast.Call) and last_name(part) in calls for part in others):
         return _UNKNOWN
     if any(value is _UNKNOWN for value in used):
         return _UNKNOWN

@@ -43,47 +43,28 @@ _CONTAINERS = ("list", "tuple", "deque")
 """They take all items of an iterator, and run none of the script's code in between."""
 
 
-class GeneratorItems:
-    """Replaces the iterable of a `for` statement that reads a training generator.
-
-    It counts the items in `level.first`, which snapshots store.
+def _counted_items(
+    level: Level, items: Iterator[Any], start: int | None, is_resuming: Callable[[], bool]
+) -> Iterator[Any]:
+    """Yield the items of a training generator, and count them in `level.first` for snapshots.
 
     Args:
         level: The running `for` statement.
         items: The generator, or the iterator of a progress bar around it.
-        start: The first number of `enumerate`, which this class replaces, or None without it.
-        is_resuming: Returns True while a restart has not reached its saved position.
+        start: The first number of the `enumerate` that this replaces, or None without one.
+        is_resuming: Returns True while a restart has not reached its saved position. The
+            statement's body has had the items on that way before the snapshot.
     """
-
-    def __init__(
-        self,
-        level: Level,
-        items: Iterator[Any],
-        start: int | None,
-        is_resuming: Callable[[], bool],
-    ) -> None:
-        self._level = level
-        self._items = items
-        self._start = start
-        self._is_resuming = is_resuming
-
-    def __iter__(self) -> GeneratorItems:
-        return self
-
-    def __next__(self) -> Any:
-        item = next(self._items)
-        # Drop what the generator yields on its way to the saved position. The statement's body has
-        # had those items before the snapshot.
-        while self._is_resuming():
-            item = next(self._items)
-        count = self._level.first or 0
-        self._level.first = count + 1
-        return item if self._start is None else (self._start + count, item)
+    for item in items:
+        if not is_resuming():
+            count = level.first or 0
+            level.first = count + 1
+            yield item if start is None else (start + count, item)
 
 
 def follow_generator(
     level: Level, iterable: Any, is_resuming: Callable[[], bool]
-) -> GeneratorItems | None:
+) -> Iterator[Any] | None:
     """If a `for` statement reads a new generator that trains, return its replacement, or else None.
 
     It also sets `level.generator`. The generator may be inside `tqdm`, and that inside `enumerate`.
@@ -104,7 +85,7 @@ def follow_generator(
     ):
         return None
     level.generator = generator
-    return GeneratorItems(level, iter(iterable), start, is_resuming)
+    return _counted_items(level, iter(iterable), start, is_resuming)
 
 
 def runs_in(levels: Iterable[Level], frame: FrameType) -> bool:

@@ -140,14 +140,13 @@ def has_returned() -> bool:
 
 
 def leaving(line: int, number: int, condition: Any) -> bool:
-    """Return `bool(condition)`, and tell the run, which may have to treat the exit as a pause.
+    """Return the truth of a condition that leaves a loop, as `LoopRun.tested_exit` decides it.
 
     `number` is the condition's index in `Site.exits` of the loop at `line`.
     """
-    is_true = bool(condition)
-    if _run is not None and _run.is_innermost(sys._getframe(1), line) and _hooks_are_active():
-        _run.tested_exit(number, is_true=is_true)
-    return is_true
+    if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
+        return bool(condition)
+    return _run.tested_exit(number, is_true=bool(condition))
 
 
 def cause(line: int, column: int, value: Any) -> Any:

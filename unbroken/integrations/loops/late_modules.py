@@ -1,4 +1,4 @@
-"""Warn if a user's module is first imported during the training, and its variables then change.
+"""Find the changed variables of a user's module that is first imported during the training.
 
     for step in range(num_steps):
         if step % 100 == 0:
@@ -22,24 +22,15 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from unbroken.core.journal.inexact import Finding
-from unbroken.core.readable.amounts import abbreviate
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT, ObjectGraph
 from unbroken.state.discovery.kinds import Kind, kind_of
-from unbroken.training.session.decision import warn_of
-from unbroken.worker.attach.wrapping import process_rank
-
-IMPORTED_LATE = (
-    "{} cannot be saved, because the module is first imported during the training. A "
-    "restart would stop"
-)
 
 
 class LateModules:
-    """Watches the project's modules that the set-up has not imported, and warns of their changes.
+    """Watches the project's modules that the set-up has not imported, for changes.
 
     Attributes:
         changed: The paths of the variables and objects that have changed, such as "bank.count".
@@ -53,12 +44,7 @@ class LateModules:
 
     def check(self) -> None:
         """Look for changes and for new modules. Call at each snapshot."""
-        found = {path for graph in self._graphs for path in graph.changes()} - self.changed
-        new = sorted(path for path in found if not self._setup.selected.names(path))
-        self.changed |= found
-        if new and process_rank() == 0:
-            reason = IMPORTED_LATE.format(abbreviate(new))
-            warn_of(Finding.lost(reason, "Import the module before the loop"))
+        self.changed.update(path for graph in self._graphs for path in graph.changes())
         if len(sys.modules) != self._num_modules:
             self._num_modules = len(sys.modules)
             self._watch_new_modules()

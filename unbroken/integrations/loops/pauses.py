@@ -39,6 +39,9 @@ _CONVERSIONS = frozenset({"any", "bool", "float", "int", "item", "tensor", "to",
 """Calls that only convert their operand, so that `torch.tensor(stop).item()` is judged by `stop`.
 """
 
+READINGS = _EXTERNAL_FUNCTIONS | _CONVERSIONS
+"""The calls that have no effect, and so may be repeated."""
+
 _ADDITIONS = ("add", "append")
 _OVERWRITES = ("copy_", "fill_")
 """These methods give an object a value without an assignment."""

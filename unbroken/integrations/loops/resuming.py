@@ -141,12 +141,16 @@ class LoopResumer:
         elif num_items:
             errors.at_work = data
 
+    @property
+    def is_same_job(self) -> bool:
+        """False if the settings or the script have changed, so the loops may go another way."""
+        return not (LOADERS.is_resplit or self._loop.session.context.relaunch.has_differences)
+
     def first_range(self, numbers: range) -> range:
         """Give the innermost level's `range` its saved length, unless the launch has changed."""
         levels, depth = self.resume.position.levels, len(self._levels) - 1
         length = levels[depth].length if depth < len(levels) else None
-        is_changed = LOADERS.is_resplit or self._loop.session.context.relaunch.has_differences
-        if length is None or is_changed:
+        if length is None or not self.is_same_job:
             return numbers
         return range(numbers.start, numbers.start + length * numbers.step, numbers.step)
 

@@ -59,6 +59,7 @@ from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.lockstep import Lockstep
 from unbroken.integrations.loops.losses import StepLoss
 from unbroken.integrations.loops.more_epochs import LoopEnd
+from unbroken.integrations.loops.paused_launch import ExitKey, exits_of_pause, note_pause
 from unbroken.integrations.loops.resplit import (
     convert_position,
     loaders_in_use,
@@ -153,6 +154,7 @@ class LoopRun(Adapter):
         self._ending = LoopEnd(root)
         self._lockstep = Lockstep(trained, root.site)
         self._loss = StepLoss()
+        self._repeated_exits: list[ExitKey] = []
         self._lost_position: Finding | None = None
 
     # -- what the base class asks for --------------------------------------------------------------
@@ -309,7 +311,8 @@ class LoopRun(Adapter):
         """
         outer = self._levels[-1]
         # A restart could not get back into a loop that runs while a generator is suspended.
-        is_unreachable = outer.site.is_in_generator and not _is_called_from(frame, outer.frame)
+        callers = (caller for caller, _ in traceback.walk_stack(frame))
+        is_unreachable = outer.site.is_in_generator and outer.frame not in callers
         is_unreachable |= outer.generator is not None and not outer.generator.gi_running
         if (
             self._num_untracked_loops
@@ -444,7 +447,18 @@ class LoopRun(Adapter):
             level.stop = iterable[-1] + level.step if iterable else level.first
             if self._pending_resume is not None:
                 self._pending_resume.resume.adjust_range_goal(level, iterable)
-        return _Iterations(self, level, level.cursor.start(() if self.is_finished else iterable))
+        elif type(iterable) in (list, tuple) and len(self._levels) > 1 and not level.has_inner:
+            level.cursor.sequence = iterable
+        return self._iterate(level, level.cursor.start(() if self.is_finished else iterable))
+
+    def _iterate(self, level: Level, cursor: Cursor) -> Iterator[Any]:
+        """Yield a `for` statement's items, and call `next_iteration` before each."""
+        while self.next_iteration() and not self.cuts_epoch():
+            try:
+                yield next(cursor)
+            except StopIteration:
+                level.has_run_out = True
+                return
 
     @metered
     def next_iteration(self) -> bool:
@@ -525,25 +539,39 @@ class LoopRun(Adapter):
                     level.raised[cause.flag] = None
 
     @metered
-    def tested_exit(self, number: int, *, is_true: bool) -> None:
+    def tested_exit(self, number: int, *, is_true: bool) -> bool:
         """Record a pause, if the innermost loop is being left because of a clock, file or signal.
 
         `is_true` is the value of the condition `Site.exits[number]`. If the condition comes at the
         end of an iteration that has made an update, that step is finished and saved at once.
+
+        Returns the value that the script gets. It differs where a restart has to take the way of
+        the first attempt: past an exit that the restored weights would now take, or through one
+        that has paused this launch.
         """
-        level = self._levels[-1]
-        tested = level.site.exits[number]
-        if is_true != tested.leaves_if or self._updates.is_paused:
-            return
+        level, resumer, updates = self._levels[-1], self._pending_resume, self._updates
+        tested, key = level.site.exits[number], (level.site.key, number)
+        is_repeated = resumer is None and key in self._repeated_exits
+        if is_true != tested.leaves_if and not is_repeated:
+            return is_true
+        if updates.is_paused:
+            updates.pause_exits.append(key)
+            return tested.leaves_if
         exchange = self.own_loop.session.exchange
-        condition = self.own_loop.safeguard.call(
-            lambda: cause_of_pause(level, tested, lambda why: exchange.share(why, Why))
+        condition = (
+            tested.condition
+            if is_repeated
+            else self.own_loop.safeguard.call(
+                lambda: cause_of_pause(level, tested, lambda why: exchange.share(why, Why))
+            )
         )
         if condition is None:
+            if resumer is not None and resumer.is_same_job:
+                return not is_true
             if level is self._levels[0]:
                 self._ending.note_break(number)
-            return
-        self._updates.pause(f"`{ast.unparse(condition)}` in the loop at {level.site.place}")
+            return is_true
+        updates.pause(f"`{ast.unparse(condition)}` in the loop at {level.site.place}", key)
         if (
             tested.is_at_end
             and self._pending_resume is None
@@ -552,6 +580,7 @@ class LoopRun(Adapter):
             self._finish_step(level.live_at_head)
             self.save()
             self.boundary()
+        return tested.leaves_if
 
     @metered
     def leave_level(self, *, has_failed: bool) -> None:
@@ -567,7 +596,7 @@ class LoopRun(Adapter):
         # The `for` statement's iterable has raised an error, so `over` has not removed the cursor.
         if level.cursor in LOADERS.active_cursors:
             LOADERS.active_cursors.remove(level.cursor)
-        self._skipper.iterations_in_step = 0
+        self._skipper.leave_level()
         if self._pending_resume is None and not has_failed:
             self.boundary()  # only tells the watchdog that an evaluation may follow
 
@@ -582,6 +611,7 @@ class LoopRun(Adapter):
         # A pause may leave by `sys.exit`, whose `SystemExit` is no `Exception`.
         if self._updates.is_paused and not isinstance(error, Exception):
             self.pause(self._updates.paused_by)
+            note_pause(self.own_loop.session, self._updates.pause_exits)
         if error is not None:
             self._fail(error)
             return
@@ -776,6 +806,7 @@ class LoopRun(Adapter):
         if self.is_finished:
             self._has_left_early = "has_left_early" in self.own_loop.rank_state
         self.own_loop.restore_errors.is_untried = lambda: self._num_epochs < _EPOCHS_UNTIL_TRUSTED
+        self._repeated_exits = exits_of_pause(self.own_loop.session)
         resumer.begin()
 
     def _continue_resume(self, resumer: LoopResumer, level: Level) -> None:
@@ -812,36 +843,3 @@ class LoopRun(Adapter):
             return
         assert self._live_names is not None
         resumer.finish(self._live_names)
-
-
-class _Iterations:
-    """The iterator that a training loop's `for` statement gets.
-
-    It reports each iteration to the run, and then takes the item from the cursor.
-    """
-
-    def __init__(self, run: LoopRun, level: Level, cursor: Cursor) -> None:
-        self._run = run
-        self._level = level
-        self._cursor = cursor
-
-    def __iter__(self) -> _Iterations:
-        return self
-
-    def __next__(self) -> Any:
-        self._run.next_iteration()
-        if self._run.cuts_epoch():
-            raise StopIteration
-        try:
-            return next(self._cursor)
-        except StopIteration:
-            self._level.has_run_out = True
-            raise
-
-
-def _is_called_from(frame: FrameType, outer: FrameType) -> bool:
-    """Return True if `outer` is `frame` or one of its callers.
-
-    That is False if `outer` is the frame of a generator that is suspended at a `yield`.
-    """
-    return frame is outer or any(caller is outer for caller, _ in traceback.walk_stack(frame))

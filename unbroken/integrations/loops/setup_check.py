@@ -32,7 +32,7 @@ MAX_NAMED = 50
 HOW_TO_SAVE = (
     "UNBROKEN_VARIABLES=NAME saves all attributes of an object from before the loop, and "
     "UNBROKEN_VARIABLES=-NAME leaves a variable to the script. Otherwise create it at the start of "
-    "each epoch"
+    "each epoch, or create or import it before the loop"
 )
 
 _PER_PROCESS_NAME = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")

@@ -16,6 +16,7 @@ import ast
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from itertools import islice
 from typing import Any
 
@@ -138,6 +139,7 @@ class StepSkipper:
         In `for step in range(n): batch = get_batch()`, that does not move the data on. If the next
         step is bad too, it is therefore skipped by running the body without an update.
         """
+        self._schedules = contextlib.ExitStack()
         self._suppression: contextlib.ExitStack | None = None
         """Open while a skipped step's body runs with `optimizer.step` turned off."""
 
@@ -162,6 +164,13 @@ class StepSkipper:
                 return batches
         if self._suppression is None:
             trained = self._trained
+            for scheduler in trained.schedulers.values():
+                self._schedules.callback(
+                    scheduler.load_state_dict, deepcopy(scheduler.state_dict())
+                )
+                for group in scheduler.optimizer.param_groups:
+                    settings = {key: deepcopy(group[key]) for key in group.keys() - {"params"}}
+                    self._schedules.callback(group.update, settings)
             self._suppression = contextlib.ExitStack()
             self._suppression.enter_context(
                 suppressed_updates(trained.torch_optimizers, trained.models.values(), self._on_step)
@@ -174,8 +183,14 @@ class StepSkipper:
         self.iterations_per_step = self.iterations_in_step or self.iterations_per_step
         self._has_dropped_no_data = False
 
+    def leave_level(self) -> None:
+        """Call when a loop ends. A scheduler that steps after it is not part of a skipped step."""
+        self.iterations_in_step = 0
+        self._schedules.close()
+
     def allow_updates(self) -> None:
-        """Turn the optimizers on again after a skipped step."""
+        """Turn the optimizers on again after a skipped step, and undo its schedulers' steps."""
         if self._suppression is not None:
+            self._schedules.close()
             self._suppression.close()
             self._suppression = None

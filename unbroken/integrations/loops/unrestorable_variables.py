@@ -1,4 +1,4 @@
-"""Warn, long before a failure, of a variable that would make every restart fail.
+"""Find, long before a failure, a variable that would make every restart fail.
 
     for step in range(num_steps):
         if step == 0:
@@ -10,23 +10,11 @@ A restart skips step 0, so nothing would assign `batches`, and the script would 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from unbroken.core.journal.inexact import Finding
 from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.saving import Capture
-from unbroken.training.session.decision import warn_of
-from unbroken.worker.attach.wrapping import process_rank
-
-CANNOT_RESUME = (
-    "the job cannot resume from step {step}: the loop reads {name}, which an earlier "
-    "iteration has created and which cannot be saved"
-)
-ADVICE = (
-    "Create it before the loop or at the start of each epoch. Without an edit, add --no-loops, and "
-    "use the program's own checkpoints"
-)
 
 
 class _Sighting(NamedTuple):
@@ -36,21 +24,16 @@ class _Sighting(NamedTuple):
     step: int
 
 
-class UnrestorableVariableWarning:
-    """Finds the variables that a restart can neither restore nor create, and warns once of each.
-
-    Attributes:
-        names: The variables that have been reported.
-    """
+class UnrestorableVariables:
+    """Finds the variables that a restart can neither restore nor create."""
 
     def __init__(self) -> None:
-        self.names: set[str] = set()
         self._first_seen: dict[str, _Sighting] = {}
 
-    def check(
+    def find(
         self, now: Capture, from_set_up: Mapping[str, Any], levels: Sequence[Level], step: int
-    ) -> None:
-        """Look for such variables. Call with each capture that is taken between two steps.
+    ) -> Iterator[str]:
+        """Yield the names of such variables. Call with each capture that is taken between two steps.
 
         Args:
             now: The capture.
@@ -65,7 +48,5 @@ class UnrestorableVariableWarning:
             # A timer or a thread that each iteration creates under a condition only seems to be
             # read later. Such a value counts only once it has survived from one step to another.
             is_carried = name in now.unsaved or self._first_seen[name].step < step
-            if is_carried and name not in bound and name not in self.names:
-                self.names.add(name)
-                if process_rank() == 0:
-                    warn_of(Finding.lost(CANNOT_RESUME.format(step=step, name=name), ADVICE))
+            if is_carried and name not in bound and levels:
+                yield name

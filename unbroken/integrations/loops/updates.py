@@ -26,6 +26,7 @@ class LoopUpdates:
         learning_rate: The rate of the step's first update, or None if the rate is not a float.
         paused_by: The text of the last condition that left a loop for a pause, as a time limit
             does. After a pause, the run is unfinished, and the next launch continues it.
+        pause_exits: The exits through which that pause has left the loops, from the innermost.
     """
 
     def __init__(self, trained: TrainedObjects) -> None:
@@ -34,6 +35,7 @@ class LoopUpdates:
         self.optimizers = SteppedOptimizers()
         self.learning_rate: float | None = None
         self.paused_by = ""
+        self.pause_exits: list[tuple[str, int]] = []
         self._at_pause = -1
 
     def stepped(self, optimizer: Optimizer, *_: Any) -> None:
@@ -55,9 +57,9 @@ class LoopUpdates:
         """
         return self._num_steps + self._trained.engine_steps()
 
-    def pause(self, cause: str) -> None:
+    def pause(self, cause: str, taken_exit: tuple[str, int]) -> None:
         """Note that a loop has been left for a pause, by the condition that `cause` describes."""
-        self.paused_by = cause
+        self.paused_by, self.pause_exits = cause, [taken_exit]
         self._at_pause = self.count()
 
     @property

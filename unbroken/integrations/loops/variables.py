@@ -24,7 +24,7 @@ from unbroken.integrations.loops.reread_warning import RereadWarning
 from unbroken.integrations.loops.saving import Capture, capture
 from unbroken.integrations.loops.setup_check import SetupCheck
 from unbroken.integrations.loops.trained_objects import TrainedObjects
-from unbroken.integrations.loops.unrestorable_variables import UnrestorableVariableWarning
+from unbroken.integrations.loops.unrestorable_variables import UnrestorableVariables
 from unbroken.state.discovery.audited_changes import SNAPSHOT_S, audited_changes
 from unbroken.state.rng import RngState
 from unbroken.state.tensors import view_key
@@ -63,7 +63,7 @@ class LoopVariables:
         self.newly_unsaved: list[str] = []
         self._digests = StateDigests(graph, trained)
         self._reread_warning = RereadWarning()
-        self._unrestorable = UnrestorableVariableWarning()
+        self._unrestorable = UnrestorableVariables()
         self._late_modules = LateModules(graph)
         self.setup_cursors = dict(graph.of_type(Cursor))
 
@@ -81,16 +81,11 @@ class LoopVariables:
         position, tensors = position_of(
             self._graph, levels, now, is_finished=is_finished, also_lost=late
         )
-        if levels:
-            self._unrestorable.check(now, self._graph.variables, levels, step)
-        # These have just had a warning of their own.
-        warned = self._unrestorable.names | late
-        self.setup_check.note_lost(path for path in position.lost if path in warned)
-        self.setup_check.warned |= warned
+        unbound = self._unrestorable.find(now, self._graph.variables, levels, step)
         # An unsavable object of the set-up, such as a queue, gets no warning, because nothing shows
         # that the training uses it.
         known = (path for path in position.lost_data if path not in self._graph.lost)
-        self.setup_check.warn_of_lost(known)
+        self.setup_check.warn_of_lost(dict.fromkeys([*known, *unbound]))
         self.newly_unsaved = self.setup_check.note_lost(position.lost)
         return {
             "position": msgspec.msgpack.encode(position),

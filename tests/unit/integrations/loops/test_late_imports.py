@@ -76,4 +76,4 @@ def test_a_name_that_is_imported_before_each_use_gets_no_warning(resume, capsys,
 def test_state_in_a_module_that_the_loop_imports_stops_the_resume(resume, capsys, statements, name):
     with pytest.raises(Refused, match=f"{name} could not be restored"):
         resume(statements)
-    assert f"WARNING: {name} cannot be saved, because" in capsys.readouterr().err
+    assert f"WARNING: {name} cannot be saved, so a restart would stop" in capsys.readouterr().err

@@ -3,8 +3,11 @@
 One that ends on its numbers is finished (I25).
 """
 
+import os
 import signal
+import sys
 import textwrap
+from types import ModuleType
 from unittest import mock
 
 import pytest
@@ -13,6 +16,7 @@ from tests.rigs.scripts_in_process import Script
 from unbroken.integrations.loops import pauses, sites
 from unbroken.integrations.loops.pauses import is_pause
 from unbroken.integrations.loops.rewrite import compile_with_hooks
+from unbroken.worker.link import ATTEMPT_VARIABLE
 
 ASKING = """
 def train(step):
@@ -396,3 +400,68 @@ def test_the_search_for_pauses_reads_each_function_once_for_each_depth():
         (site,) = sites.SOURCES["train.py"].sites.values()
         assert not is_pause(site, site.exits[0].condition)
     assert searches.call_count <= 1 + 4 * 5
+
+
+LATE = """
+def is_late():
+    return time.time() > deadline
+def has_converged(step):
+    scores.append(step)
+    return step == 14
+def should_stop(step):
+    waited = time.time() - began
+    return has_converged(step) or waited > limit
+scores, began, deadline, limit = [], time.time(), 1e12, 1e9
+def train(step):
+    update(torch.randn(4, 8))
+    if step == 7 and (folder / "wanted").exists():
+        time.skip_ahead()
+"""
+
+
+@pytest.fixture
+def skipping_clock(monkeypatch):
+    """`time.skip_ahead()` makes the script's clock jump, and only until its next start."""
+    monkeypatch.setitem(sys.modules, "clock", clock := ModuleType("clock"))
+    clock.now = 0.0
+    clock.time = lambda: clock.now
+    clock.skip_ahead = lambda: setattr(clock, "now", 1e13)
+    return "import clock as time\ntime.now = 0.0\n" + LATE
+
+
+def test_a_function_that_has_a_time_limit_and_another_call_pauses(tmp_path, capsys, skipping_clock):
+    loop = "for step in range(99):\n    train(step)\n    if should_stop(step):\n        break"
+    script = Script(tmp_path, skipping_clock + loop)
+    assert_continues_after_pause(script, capsys)
+    assert script.certificate().finished
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "step = 0\nwhile step < 15 and not is_late():\n    train(step)\n    step += 1",
+        """
+        stop = False
+        for epoch in range(3):
+            for index in range(5):
+                train(5 * epoch + index)
+                stop = is_late()
+                if stop:
+                    break
+            if stop:
+                break
+        """,
+    ],
+    ids=["while", "flag"],
+)
+def test_an_automatic_restart_gets_no_second_time_limit(tmp_path, skipping_clock, loop):
+    script = Script(tmp_path, skipping_clock + textwrap.dedent(loop))
+    expected = script.plain()
+    (tmp_path / "wanted").touch()
+    script.attached()
+    (tmp_path / "wanted").unlink()
+    with mock.patch.dict(os.environ, {ATTEMPT_VARIABLE: "1"}):  # as after a failed evaluation
+        script.attached()
+    assert script.num_updates == ("stop" in loop)  # up to the loop's next test
+    assert not script.certificate().finished
+    assert script.attached() == expected

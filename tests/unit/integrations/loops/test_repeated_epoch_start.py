@@ -21,6 +21,19 @@ for episode in range(2):
     for _ in range(5 + num_done):
         update(torch.randn(4, 8))
 """,
+    "an evaluation and a break at the top": """
+for epoch in range(9):
+    if optimizer.state[model[0].bias].get("step", 0) > 5:
+        break
+    for _ in range(5):
+        update(torch.randn(4, 8))
+""",
+    "a list from the model that the loop reads again": """
+for epoch in range(2):
+    rollouts = [model(torch.randn(4, 8)).detach() for _ in range(5)]
+    for batch in rollouts:
+        update(batch / len(rollouts))
+""",
     "clients in a comprehension": TRAIN
     + """
 for round_ in range(2):
@@ -94,3 +107,15 @@ for epoch in range(2):
     script = Script(tmp_path, text)
     assert script.attached(fail_after=5) is None
     assert "did not repeat its batches" in script.refusal()
+
+
+def test_I38_a_list_that_the_model_fills_anew_stops_the_restart(tmp_path):
+    text = """
+for epoch in range(2):
+    rollouts = [model(torch.randn(4, 8)).detach() for _ in range(5)]
+    for batch in rollouts:
+        update(batch)
+"""
+    script = Script(tmp_path, text)
+    assert script.attached(fail_after=8) is None
+    assert "did not repeat its items" in script.refusal() and not script.num_updates

@@ -63,6 +63,14 @@ OWN_POSITION = """
             break
 """
 
+SCHEDULED = """
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+def update(batch, update=update):
+    loss = update(batch)
+    scheduler.step()
+    return loss
+"""
+
 # The loop, its fault, the bad row, and the steps that are left out.
 CASES = {
     "a sample in an epoch": (EPOCHS, ERROR, 5, [6]),
@@ -97,6 +105,14 @@ def test_a_bad_step_is_left_out(tmp_path, case):
     script = Script(tmp_path, data + textwrap.dedent(loop))
     assert script.until_done(ZeroDivisionError, StepLost) == expected
     assert skipped(script) == steps
+
+
+def test_a_step_that_runs_without_its_update_leaves_the_schedule_alone(tmp_path):
+    data = DATA.format(bad=5, fault=NAN) + SCHEDULED
+    good = f"{data}for row in {{*range(12)}} - {{5}}:\n    update(rows[row])"
+    expected = Script(tmp_path, good).plain()
+    script = Script(tmp_path, data + textwrap.dedent(PREFETCHED))
+    assert script.until_done(StepLost) == expected
 
 
 @pytest.mark.long

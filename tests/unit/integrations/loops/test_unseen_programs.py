@@ -177,7 +177,7 @@ def test_a_variable_that_no_restart_can_bind_is_named_early(tmp_path, capsys, va
     """
     Script(tmp_path, textwrap.dedent(text)).attached(fail_after=6, every=1)
     said = capsys.readouterr().err
-    assert said.count("cannot resume from step 4: the loop reads helper") == (not is_made_again)
+    assert said.count("helper cannot be saved, so a restart would stop") == (not is_made_again)
 
 
 @pytest.mark.long
