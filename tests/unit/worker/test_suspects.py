@@ -110,9 +110,9 @@ def test_a_lack_of_memory_is_no_reason_to_step_down(suspect_of):
 
 
 def test_an_iterator_of_ours_that_lacks_a_method_is_at_fault(suspect_of):
-    from unbroken.integrations.loops.run import _Iterations
+    from unbroken.integrations.loops.late_opening import EnteredLoop
 
-    ours = _Iterations(None, None, None)
+    ours = object.__new__(EnteredLoop)
     assert suspect_of(lambda: len(ours)).level == "snapshots"
     assert suspect_of(lambda: ours.reset()).level == "snapshots"
     assert suspect_of(lambda: len(iter([]))) is None

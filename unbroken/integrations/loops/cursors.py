@@ -24,7 +24,6 @@ import io
 import itertools
 import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from inspect import isgeneratorfunction
 from types import FrameType, GeneratorType
 from typing import Any, NamedTuple, SupportsIndex
@@ -176,7 +175,6 @@ class Cursor:
         elif LOADERS.is_fetching:  # this iterator is inside a loader's dataset
             item = unmetered_next(self._iterator)
         else:
-            # The same as `with self.consuming()`, but cheaper. This runs for every batch.
             active_cursors = LOADERS.active_cursors  # the run may end inside an engine's generator
             active_cursors.append(self)
             self.is_abandoned = False
@@ -215,20 +213,13 @@ class Cursor:
     def start(self, iterable: Any) -> Cursor:
         """Create the wrapped iterator with `iter(iterable)`, and return this cursor."""
         self._is_builtin_sequence = type(iterable) in (range, list, tuple, itertools.count)
-        with self.consuming():
-            self._iterator = iter(iterable)
-        return self
-
-    @contextmanager
-    def consuming(self) -> Iterator[None]:
-        """Attribute all DataLoader passes and fetches in the `with` block to this cursor."""
         active_cursors = LOADERS.active_cursors
-        active_cursors.append(self)
-        self.is_abandoned = False
+        active_cursors.append(self)  # a pass that begins here is this cursor's
         try:
-            yield
+            self._iterator = iter(iterable)
         finally:
             active_cursors.pop()
+        return self
 
     def _next_during_replay(self, stand_in: BodyStandIn) -> Any:
         """Return the next item of a replay. If the iterator fails, start over with `stand_in`."""

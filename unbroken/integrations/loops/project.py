@@ -29,7 +29,7 @@ from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.interpreter.installed import is_in_site_packages, is_installed
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.launch.attachment import attachment_in_force
-from unbroken.integrations.loops.sites import ENGINES, SOURCES, Source
+from unbroken.integrations.loops.sites import ENGINES, SOURCES, Source, last_name
 from unbroken.state.discovery.origins import LIBRARIES
 
 FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "torch", "transformers", "unbroken")
@@ -174,7 +174,17 @@ def parsed(path: str, text: bytes | None = None) -> Source | None:
 
 
 def _has_backward(path: str, text: bytes) -> bool:
-    return _BACKWARD in text and (source := parsed(path, text)) is not None and source.has_backward
+    return _BACKWARD in text and any(
+        isinstance(node, ast.Call) and last_name(node) == "backward" for node in _nodes(path, text)
+    )
+
+
+def _nodes(path: str, text: bytes) -> Iterable[ast.AST]:
+    """Return all nodes of a file, or none if it is not valid Python."""
+    try:
+        return ast.walk(ast.parse(text, path))
+    except (SyntaxError, ValueError, RecursionError):
+        return ()
 
 
 def _has_loop(path: str, text: bytes) -> bool:
@@ -204,11 +214,7 @@ def _imports(text: bytes, path: str, folders: list[str]) -> Iterator[tuple[str, 
 
     Absolute imports are searched in `folders`. Well-known libraries are left out.
     """
-    try:
-        tree = ast.parse(text, path)
-    except (SyntaxError, ValueError, RecursionError):
-        return
-    for node in ast.walk(tree):
+    for node in _nodes(path, text):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield from _locate(alias.name, folders)

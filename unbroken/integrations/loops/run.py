@@ -453,7 +453,10 @@ class LoopRun(Adapter):
 
     def _iterate(self, level: Level, cursor: Cursor) -> Iterator[Any]:
         """Yield a `for` statement's items, and call `next_iteration` before each."""
-        while self.next_iteration() and not self.cuts_epoch():
+        while True:
+            self.next_iteration()
+            if self.cuts_epoch():
+                return
             try:
                 yield next(cursor)
             except StopIteration:

@@ -384,14 +384,6 @@ class Source:
         tokens = "".join(map(_token, ast.walk(self._tree)))
         return hashlib.sha256(tokens.encode()).hexdigest()[:16]
 
-    @property
-    def has_backward(self) -> bool:
-        """Whether the file calls `backward` anywhere."""
-        return any(
-            isinstance(node, ast.Call) and last_name(node.func) == "backward"
-            for node in ast.walk(self._tree)
-        )
-
     def liveness(self, scope: Scope) -> Liveness:
         """Return the analysis of live variables for one of this file's scopes. It is cached."""
         if scope not in self._liveness:
@@ -799,28 +791,23 @@ def _kept_iterators(scope: Scope) -> Iterator[tuple[ast.expr, str]]:
 
     The name is that of a function in `hooks`, which may wrap the iterator to count its items.
     """
-    for value in _kept_values(scope):
-        for call in filter(_is_iter_call, _possible_values(value)):
-            yield call, "iterator"
-    # `return iter(a)` in a method `__iter__` gets no hook. Its result goes to the `iter` call or
-    # the `for` statement that has invoked the method, and is counted there.
-    for node in own_nodes(scope) if getattr(scope, "name", "") != "__iter__" else ():
-        if isinstance(node, ast.Return | ast.AnnAssign) and node.value is not None:
-            for call in filter(_is_iter_call, _possible_values(node.value)):
-                yield call, "iterator_in_setup"
-
-
-def _kept_values(scope: Scope) -> Iterator[ast.expr]:
-    """Yield the expressions whose value a scope keeps.
-
-    These are the right sides of assignments, and the arguments of Megatron's `RerunDataIterator`,
-    which wraps an iterator.
-    """
     for node in own_nodes(scope):
-        if isinstance(node, ast.Assign):
-            yield node.value
-        elif isinstance(node, ast.Call) and last_name(node.func) == "RerunDataIterator":
-            yield from node.args
+        match node:
+            case ast.Assign(value=value):
+                values, hook = [value], "iterator"
+            # Megatron's wrapper keeps its argument.
+            case ast.Call(args=values) if last_name(node.func) == "RerunDataIterator":
+                hook = "iterator"
+            # `return iter(a)` in a method `__iter__` gets no hook. Its result goes to the `iter`
+            # call or the `for` statement that has invoked the method, and is counted there.
+            case ast.Return(ast.expr() as value) | ast.AnnAssign(value=ast.expr() as value) if (
+                getattr(scope, "name", "") != "__iter__"
+            ):
+                values, hook = [value], "iterator_in_setup"
+            case _:
+                continue
+        for value in values:
+            yield from ((call, hook) for call in _possible_values(value) if _is_iter_call(call))
 
 
 def _targets(statement: ast.Assign | ast.AugAssign | ast.AnnAssign) -> list[ast.expr]:

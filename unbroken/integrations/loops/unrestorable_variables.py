@@ -33,7 +33,7 @@ class UnrestorableVariables:
     def find(
         self, now: Capture, from_set_up: Mapping[str, Any], levels: Sequence[Level], step: int
     ) -> Iterator[str]:
-        """Yield the names of such variables. Call with each capture that is taken between two steps.
+        """Yield the names of such variables. Call with each capture between two steps.
 
         Args:
             now: The capture.
