@@ -113,6 +113,23 @@ habit(
 )
 habit(
     "loop",
+    "asks_its_optimizer_before_each_epoch",
+    2,
+    **OWN_LOOP,
+    excludes="loader ranks person",
+    loop="""
+    loader = torch.utils.data.DataLoader(data, 8, shuffle=True)
+    last = (EPOCHS - 1) * BATCHES
+    for epoch in range(10 * EPOCHS):
+        if max((one["step"] for one in optimizer.state.values()), default=0) > last:
+            break
+        for batch in loader:
+            <update>
+        <end_epoch>
+    """,
+)
+habit(
+    "loop",
     "returns_from_its_loop",
     4,
     **OWN_LOOP,

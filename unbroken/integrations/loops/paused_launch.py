@@ -35,7 +35,7 @@ def note_pause(session: Session, exits: list[ExitKey]) -> None:
     """Journal a pause, unless the launcher has signalled the script in order to restart it."""
     if not getattr(tell(Ask()), "restart", ""):
         facts = {"launch": launch_id(), "exits": exits}
-        session.journal.record(PAUSED.record(session.counters.step, facts))
+        session.journal.add_event(PAUSED.record(session.counters.step, facts))
 
 
 def exits_of_pause(session: Session) -> list[ExitKey]:
