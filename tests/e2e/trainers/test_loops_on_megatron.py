@@ -53,20 +53,22 @@ def test_I13_three_kills_end_in_the_plain_bits(tmp_path, ranks, tensor, pipeline
         assert unbroken.open(job.run).export(tmp_path / "exported").step == 15
 
 
-@pytest.mark.parametrize(
-    ("golden", "step", "ranks", "optimizer"),
-    [("megatron_core_0.3.0", 5, 1, "torch"), ("megatron_core", 4, 2, "distributed")],
-)
-def test_a_stored_run_resumes(tmp_path, golden, step, ranks, optimizer):
-    """SIGTERM has stopped each. Another CPU may round the first steps differently.
+def test_a_stored_run_that_has_megatrons_globals_as_the_scripts_stops_with_a_remedy(tmp_path):
+    shutil.copytree(ROOT / "tests/golden/pieces/megatron_core_0.3.0", tmp_path / "run")
+    job = start(tmp_path, 1, 1, 1, "torch", attach=["--loops"]).finish(4)
+    assert "0.5.0 or earlier" in job.errors and "UNBROKEN_START_FROM=" in job.errors
 
-    The runs depend on the code of the script and of Megatron-Core.
+
+def test_a_stored_run_resumes(tmp_path):
+    """SIGTERM has stopped it. Another CPU may round the first steps differently.
+
+    The run depends on the code of the script and of Megatron-Core.
     """
-    layout = ranks, 1, 1, optimizer
+    layout = 2, 1, 1, "distributed"
     plain = start(tmp_path / "plain", *layout).finish()
-    shutil.copytree(ROOT / "tests/golden/pieces" / golden, tmp_path / "job/run")
+    shutil.copytree(ROOT / "tests/golden/pieces/megatron_core", tmp_path / "job/run")
     job = start(tmp_path / "job", *layout, attach=["--loops"]).finish()
-    assert f"Resumed from step {step} " in job.errors
+    assert "Resumed from step 4 " in job.errors
     warnings = [line for line in job.errors.splitlines() if "unbroken: WARNING" in line]
     assert all("may differ: environment/" in line for line in warnings), "older libraries wrote it"
     got, expected = (ast.literal_eval((one.folder / "out-0").read_text()) for one in (job, plain))
