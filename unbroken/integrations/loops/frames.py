@@ -102,7 +102,8 @@ def new_iterator(node: ast.expr, frame: FrameType) -> Iterator[Any]:
     """Evaluate an expression with a frame's variables, and return an iterator over the result."""
     code = compile(ast.Expression(node), frame.f_code.co_filename, "eval")
     variables = frame.f_globals | read(frame, Names({ALL_VARIABLES}))
-    return iter(eval(code, variables))  # noqa: S307  a part of the running script
+    iterator: Iterator[Any] = iter(eval(code, variables))  # noqa: S307  the script's own code
+    return iterator
 
 
 def is_under_construction(value: Any) -> bool:
