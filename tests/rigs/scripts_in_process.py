@@ -92,6 +92,11 @@ class Script:
             except Crash:
                 return None
 
+    def with_own_run(self, fail_after=None):
+        """Like `attached`, for a script that opens the run itself, as through a callback."""
+        with contextlib.suppress(Crash):
+            return self._execute(compile(self.path.read_text(), self.path, "exec"), fail_after, {})
+
     def refusal(self):
         """Return why the next start stops."""
         with pytest.raises(unbroken.Refused) as raised:

@@ -25,6 +25,7 @@ from unbroken.data.attribute_codec import AttributeCodec, is_opaque_data
 from unbroken.data.caches import CacheCheck
 from unbroken.data.fetch_watch import opened_files
 from unbroken.data.summaries import is_collection, sample_summary, size_bytes, whole_digest
+from unbroken.state.discovery import python_containers
 from unbroken.state.discovery.deep_watch import DeepWatch
 from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS
@@ -124,7 +125,7 @@ class AttributeHistory:
         self._ids = {name: id(value) for name, value in attributes.items()}
         self._initial = self.summaries(attributes)
         self._audits = {
-            name: DeepWatch([value], set())
+            name: DeepWatch([value], set(), python_containers.CLASSES)  # here they are caches
             for name, value in attributes.items()
             if not is_worker and (name not in self._whole or is_opaque_data(value))
             if cost_bytes(value, is_worker=False) <= MAX_SCRIPT_BYTES

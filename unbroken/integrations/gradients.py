@@ -87,11 +87,14 @@ def unoptimized_state(
     }
 
 
-def restore_unoptimized(candidates: Sequence[torch.Tensor], saved: Mapping[int, Any]) -> None:
-    """Restore what `unoptimized_state` returned."""
+def restore_unoptimized(candidates: Sequence[torch.Tensor], saved: Mapping[int, Any]) -> bool:
+    """Restore what `unoptimized_state` returned. Returns False for the shards of other ranks."""
+    if any(sharded.local(candidates[number]).shape != one.shape for number, one in saved.items()):
+        return False
     for number, gradient in saved.items():
         candidates[number].grad = zeros = torch.zeros_like(candidates[number])
         sharded.local(zeros).copy_(gradient)
+    return True
 
 
 class SteppedOptimizers:

@@ -212,9 +212,9 @@ OUTPUT_NAMES = Declaration(
 
 UNSEEDED_DRAWS = Declaration(
     Feature.RECORD,
-    "random.{seed,Random.seed} numpy.random.bit_generator.randbits torch.seed "
+    "random.{seed,Random.seed,_urandom} os.urandom numpy.random.bit_generator.randbits torch.seed "
     "importlib._bootstrap._load_unlocked",
-    "Give generators that the set-up never seeds the same draws at each start.",
+    "Give generators that the set-up leaves to chance the same draws at each start.",
     ALWAYS,
     is_optional=True,
 )

@@ -181,13 +181,17 @@ habit(
         def on_train_start(self, trainer, module):
             self.first = model[0].bias.detach().clone()
 
+        def on_train_epoch_start(self, trainer, module):
+            if trainer.current_epoch == 0:
+                self.share = 0.5
+
         def on_train_epoch_end(self, trainer, module):
             if trainer.current_epoch == 0:
                 trainer.gradient_clip_val = 0.1
 
         def on_train_end(self, trainer, module):
             mark("after")
-            model[0].bias.data.lerp_(self.first, 0.5)
+            model[0].bias.data.lerp_(self.first, self.share)
 
     callbacks.append(Blend())
     """,

@@ -233,3 +233,23 @@ habit(
     Path(out, "settings.txt").write_text(str(settings))
     """,
 )
+habit(
+    "state",
+    "state_in_libraries",
+    4,
+    imports="import functools\nimport queue",
+    top="""
+    torch.nn.functional.input_scale, recent_means = 1.0, queue.Queue()
+
+    @functools.lru_cache(4)
+    def fixed_shift(number):
+        return torch.rand(()).item() / 10
+    """,
+    batch="""
+    if step == 2:
+        torch.nn.functional.input_scale = 0.9
+    recent_means.put(batch.mean().item())
+    oldest_mean = recent_means.get() if recent_means.qsize() > 3 else 0
+    batch = batch * torch.nn.functional.input_scale + fixed_shift(step % 3) + oldest_mean / 10
+    """,
+)

@@ -684,6 +684,8 @@ class FittedLoop(Adapter):
         if not self._progress.is_mid:
             self._load_restored_datasets()
             self.rewind()
+            if self.is_open and not self.loop_phase.has_started:
+                self.own_loop.settle()  # a restart in a later epoch skips the first one's hooks
         is_repeated = self.resume_order.has_remembered
         with builtin.repeating_epoch_start(self.trainer) if is_repeated else nullcontext():
             self.original["on_advance_start"]()

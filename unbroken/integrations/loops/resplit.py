@@ -123,7 +123,6 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
     rank_state["position"] = msgspec.msgpack.encode(position)
     # Drop the gradients that an optimizer with less frequent steps was still accumulating.
     rank_state["gradients"]["pending"] = {}
-    rank_state["gradients"].pop("unoptimized", None)  # these may be shards
     return converted[0] if converted and None not in converted else None
 
 

@@ -53,6 +53,7 @@ NOT_REACHED = (
     "{way_out}"
 )
 
+_OTHER_GRADIENTS = "the gradients of layers without an optimizer"
 NOT_RESTORED = "{} could not be restored"
 LEAVE_IT = "If the training does not depend on it, set UNBROKEN_VARIABLES=-NAME."
 LEAVE_OUT_TOGETHER = "Make all ranks leave out a batch together."
@@ -214,12 +215,13 @@ class LoopResumer:
         saved = self._loop.rank_state
         optimizers = self._trained.optimizers.values()
         restore_value("the gradients", lambda: restore_gradients(optimizers, saved["gradients"]))
-        restore_value(
-            "the gradients of layers without an optimizer",
-            lambda: restore_unoptimized(
-                self._trained.unoptimized, saved["gradients"].get("unoptimized", {})
-            ),
-        )
+
+        def restore_others() -> None:
+            gradients = saved["gradients"].get("unoptimized", {})
+            if not restore_unoptimized(self._trained.unoptimized, gradients):
+                findings.add(Finding.changed(f"{_OTHER_GRADIENTS} begin anew on other shards"))
+
+        restore_value(_OTHER_GRADIENTS, restore_others)
         megatron_core.restore(self._trained.megatron, saved, is_resplit=LOADERS.is_resplit)
         if LOADERS.is_resplit:
             end_accumulation(self._graph)

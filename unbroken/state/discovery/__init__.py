@@ -15,6 +15,8 @@ items can change. The *set-up* is what the script runs before its first step.
     deep_watch       finds the changes in those objects
     audited_changes  saves and restores those changes
     library_data     tables and settings, which only their library can read
+    python_containers  queues, weak dicts, context variables and cached functions
+    views            lets new tensors share their memory again
     in_place         saves the whole content of an object that is not walked
     functions        finds a function or a lambda again in a restarted script
     clocks, handles  recognize timers, pids and descriptors, which must not be restored

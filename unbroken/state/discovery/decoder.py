@@ -37,6 +37,7 @@ from unbroken.state.discovery.kinds import (
     native_bases,
 )
 from unbroken.state.discovery.tasks import TaskHandle
+from unbroken.state.discovery.views import ViewBuilder
 from unbroken.state.generators import BY_NAME, KINDS
 
 
@@ -80,6 +81,7 @@ class Decoder:
         self.device = device
         self._built: dict[int, Any] = {}
         """The objects of the "new" nodes so far, by the number that an "again" node gives."""
+        self._views = ViewBuilder(graph, self._built)
         self._taken: set[int] = set()
         """The ids of live objects that must not be filled with saved values, or not a
         second time.
@@ -131,6 +133,8 @@ class Decoder:
                     saved.shape, strides, dtype=saved.dtype, device="cpu" if is_cpu else self.device
                 ).copy_(saved)
                 return _trainable(tensor, is_parameter, requires_grad)
+            case ["tensor", *plain, list(placement)]:
+                return self._views.place(self.new(number, ["tensor", *plain], live), placement)
             case ["inline", data, is_cpu, is_parameter, requires_grad]:
                 tensor = packing.decode(data).to("cpu" if is_cpu else self.device)
                 return _trainable(tensor, is_parameter, requires_grad)

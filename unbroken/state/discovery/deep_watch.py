@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import operator
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import chain, compress, islice
 from typing import Any, NamedTuple
 
@@ -24,7 +24,7 @@ from xxhash import xxh3_64_digest
 from unbroken.core.interpreter.instances import has_dict
 from unbroken.core.ports import COST_CLOCK
 from unbroken.state import packing, tensors
-from unbroken.state.discovery import entries, library_data, origins
+from unbroken.state.discovery import entries, library_data, origins, python_containers
 from unbroken.state.discovery.kinds import Kind, kind_of, kind_of_class
 from unbroken.state.generators import KINDS
 
@@ -98,6 +98,7 @@ class DeepWatch:
 
     Args:
         seen: The ids of the objects to leave out. Those that this watch takes are added.
+        skipped: The classes to leave out.
 
     Attributes:
         members: The objects that can change. An instance is a member, and so is its `__dict__`.
@@ -105,7 +106,8 @@ class DeepWatch:
         initial_settings: By index, what each configuration of OmegaConf or transformers first held.
     """
 
-    def __init__(self, values: list[Any], seen: set[int]) -> None:
+    def __init__(self, values: list[Any], seen: set[int], skipped: Container[type] = ()) -> None:
+        self._skipped = skipped
         self.members: list[Any] = []
         self.written: set[int] = set()
         self._blocks: list[_Block] = []
@@ -137,7 +139,8 @@ class DeepWatch:
     def _add_level(self, values: list[Any], seen: set[int]) -> list[Any]:
         """Make members of the values not yet `seen`, and return their contents: the next level."""
         classes = list(map(type, values))
-        readers = {cls: reader for cls in set(classes) if (reader := _reader_of(cls))}
+        wanted = (cls for cls in set(classes) if cls not in self._skipped)
+        readers = {cls: reader for cls in wanted if (reader := _reader_of(cls))}
         groups: dict[_Reader, list[Any]] = defaultdict(list)
         for value in compress(values, map(readers.__contains__, classes)):
             if id(value) not in seen:
@@ -155,7 +158,8 @@ class DeepWatch:
                 some = members[start : start + _BLOCK_MEMBERS]
                 block = _Block(reader, some, range(first + start, first + start + len(some)))
                 self._blocks.append(block)
-                if reader not in (_SETS, _STAMPED):  # a set has another order in each process
+                # A set has another order in each process, and a cache another number of entries.
+                if reader not in (_SETS, _STAMPED, _QUEUES_AND_CACHES):
                     below += block.contents[-1]
         return below
 
@@ -190,6 +194,10 @@ def _stamp(value: Any) -> tuple[Any]:
 
 _TUPLES = _Reader(tuple.__len__, (tuple.__iter__,))
 _SETS = _Reader(set.__len__, (set.__iter__,))
+_WEAK_DICTS = _Reader(lambda value: 2 * len(value), (python_containers.items_of,))
+_QUEUES_AND_CACHES = _Reader(
+    lambda _: 1, (lambda value: [python_containers.items_of(value)],), entries.are_identical
+)
 _STAMPED = _Reader(lambda _: 1, (_stamp,), operator.eq)
 _WITH_DICT = _Reader(lambda _: 1, (lambda value: (object.__getattribute__(value, "__dict__"),),))
 _WITH_SLOTS = _Reader(
@@ -208,6 +216,8 @@ def _reader_of(cls: Any) -> _Reader | None:
     base: Any = entries.base_of_class(cls)
     if kind in _LEAVES or library_data.is_stamped_class(cls):
         return _STAMPED
+    if cls in python_containers.CLASSES:
+        return _WEAK_DICTS if cls in python_containers.WEAK_DICTS else _QUEUES_AND_CACHES
     if kind is Kind.DICT:
         return _Reader(base.__len__, (base.keys, base.values))
     if kind is Kind.SEQUENCE:

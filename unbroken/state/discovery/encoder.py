@@ -44,6 +44,7 @@ from unbroken.state.discovery.kinds import (
     tensor_of,
 )
 from unbroken.state.discovery.tasks import TaskHandle
+from unbroken.state.discovery.views import ViewFinder
 from unbroken.state.flatten import has_state
 from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS, are_plain, has_surrogates
@@ -81,6 +82,7 @@ class Encoder:
         self.referenced: set[str] = set()
         self._numbers: dict[int, int] = {}
         self._alive: list[Any] = []  # so that no other object gets one of those ids
+        self._views = ViewFinder(graph)
 
     def variable(self, path: str, value: Any, depth: int = 0) -> Any:
         """Encode a variable or an attribute. Unlike an item of a log, it may be a timer."""
@@ -244,13 +246,17 @@ class Encoder:
         if is_shard:
             return ["shard", number]
         strides = list(torch.empty_like(local, device="meta").stride())
-        return ["tensor", number, value.is_cpu, strides, *training]
+        node = ["tensor", number, value.is_cpu, strides, *training]
+        placement = self._views.placement(self._numbers[id(value)], value)
+        return node if placement is None else [*node, placement]
 
     def _array(self, path: str, value: Any) -> list[Any] | None:
         tensor = tensor_of(value)
         has_room = len(self.tensors) < self.max_tensors
         if has_room and tensor is not None and tensor.nbytes >= self.min_shared_array_bytes:
             return ["array", self.add_tensor(path, tensor)]
+        if type(value) is np.ndarray and not value.ndim:  # `packing` would return a scalar
+            return None
         packed = packing.encode(value)
         return None if packed is None else ["packed", packed]
 

@@ -3,8 +3,8 @@
     self.criterion = F.l1_loss        has a name in its module: `address_of`, `code_at`
     self.metric = lambda x: x.mean()  is made from its place in the code: `place_of`, `function_at`
 
-A function is made from its place only if it has no closure, defaults or attributes, because its
-code is then all its state.
+The code is all the state of a function without a closure, defaults or attributes. A caller that
+saves a closure and defaults itself uses `place_of_code`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import inspect
 import sys
 from collections.abc import Iterator
 from traceback import walk_stack
-from types import BuiltinFunctionType, CodeType, FunctionType
+from types import BuiltinFunctionType, CellType, CodeType, FunctionType
 from typing import Any
 
 import torch
@@ -67,16 +67,34 @@ def _member(module: str, name: str) -> Any:
 def place_of(function: FunctionType) -> list[Any] | None:
     """Return the arguments of `function_at`, or None if they would not give an equal function."""
     has_state = function.__closure__ or function.__defaults__ or function.__kwdefaults__
+    return None if has_state else place_of_code(function)
+
+
+def place_of_code(function: FunctionType) -> list[Any] | None:
+    """Like `place_of`, but the function may have defaults, and the cells of a call that has ended.
+
+    A copy of the cell of a running function would no longer follow that function's variable.
+    """
     outer, is_local, _ = function.__qualname__.partition(".<locals>.")
     outer = outer if is_local else ""
-    if has_state or vars(function):
+    if vars(function) or shares_running_variables(function):
         return None
     module = module_name(str(function.__module__))
     number = _number_of(function.__code__, module, outer)
     return None if number is None else [module, outer, number, list(function.__code__.co_names)]
 
 
-def function_at(module: str, outer: str, number: int, names: list[str]) -> FunctionType | None:
+def shares_running_variables(function: Any) -> bool:
+    """Return True for a closure whose outer function is running in this thread."""
+    if type(function) is not FunctionType or not function.__closure__:
+        return False
+    running = (frame.f_code for frame, _ in walk_stack(None) if frame.f_code.co_cellvars)
+    return any(function.__code__ in _below(code) for code in running)
+
+
+def function_at(
+    module: str, outer: str, number: int, names: list[str], cells: tuple[CellType, ...] = ()
+) -> FunctionType | None:
     """Make a new function from nested code, or return None if that code has been edited.
 
     Args:
@@ -86,8 +104,8 @@ def function_at(module: str, outer: str, number: int, names: list[str]) -> Funct
         names: The globals and attributes that the code has mentioned. An edit shows in these.
     """
     for code in _inner_code(module, outer)[number : number + 1]:
-        if list(code.co_names) == names and not code.co_freevars:
-            return FunctionType(code, vars(sys.modules[module]))
+        if list(code.co_names) == names and len(code.co_freevars) == len(cells):
+            return FunctionType(code, vars(sys.modules[module]), closure=cells or None)
     return None
 
 

@@ -25,7 +25,7 @@ import numpy as np
 import torch
 
 from unbroken.state import tensors
-from unbroken.state.discovery import entries, library_data, origins
+from unbroken.state.discovery import entries, functions, library_data, origins, python_containers
 from unbroken.state.discovery.audit import Audit
 from unbroken.state.discovery.clocks import Timers
 from unbroken.state.discovery.kinds import Kind, kind_of, kind_of_class
@@ -69,6 +69,7 @@ class ObjectGraph:
         beyond_limits: The values that a limit has kept from the walk, by the path of their holder.
         unreadable: By path, the libraries' containers, which the walk names but does not enter.
         audit: Watches the values of those two, from `start_audit` on.
+        first_classes: The class that each instance had at `start_audit`. None differs from all.
         container_attributes: The paths of each container's `__dict__`, and of what only it holds.
     """
 
@@ -82,6 +83,7 @@ class ObjectGraph:
         self.audit = _NO_AUDIT
         self.container_attributes: set[str] = set()
         self.timers = Timers()
+        self.first_classes: dict[str, type | None] = {}
         self._paths: dict[int, str] = {}
         self._views: dict[tensors.View, str] = {}
         self._queue: deque[str] = deque()
@@ -119,7 +121,7 @@ class ObjectGraph:
         path = self.register(path, value)
         self._children[parent][(path,) if key is None else key] = path
         self._num_parents[path] += 1
-        if is_new and _is_library_container(type(value)):
+        if is_new and _is_library_container(value):
             self.unreadable[path] = value
         if is_new:
             self.schedule(path, parent, key)
@@ -177,7 +179,7 @@ class ObjectGraph:
         kind = kind_of(value)
         if kind in (Kind.GENERATOR, Kind.BUFFER) or (kind is Kind.FILE and _is_input_file(value)):
             self.with_state[path] = value
-        elif _is_unsavable(kind, value):
+        elif _is_unsavable(kind, value) and path not in self.unreadable:
             self.lost.append(path)
         elif kind in (Kind.SEQUENCE, Kind.TUPLE):
             self._visit_items(path, value)
@@ -267,6 +269,11 @@ class ObjectGraph:
         global_generator = id(np.random.mtrand._rand)  # SciPy's distributions refer to it
         self.audit = Audit(roots, chain(named, ignored_ids, [global_generator]))
         self.beyond_limits, self.unreadable = {}, {}
+        self.first_classes = {
+            path: type(value)
+            for path, value in self.objects.items()
+            if kind_of(value) in (Kind.OBJECT, Kind.MODULE)
+        }
 
     # -- looking up --------------------------------------------------------------------------------
 
@@ -337,6 +344,22 @@ class ObjectGraph:
         now = self.entries_of(value) or {}
         return not entries.are_identical([*now, *now.values()], [*before, *before.values()])
 
+    def changed_classes(self) -> dict[str, type]:
+        """Return by path the classes that the script has assigned to a `__class__`.
+
+        Libraries assign some too, as when a lazy layer gets its weights. They do so again.
+        """
+        first = self.first_classes
+        now = list(map(type, map(self.objects.__getitem__, first)))
+        if now == list(first.values()):
+            return {}
+        return {
+            path: cls
+            for (path, before), cls in zip(first.items(), now, strict=True)
+            if cls is not before and cls is not getattr(before, "cls_to_become", None)
+            if self.is_from_project(cls) or functions.address_of(cls)
+        }
+
     def _block(self, paths: list[str]) -> tuple[list[str], entries.Contents]:
         paths = [path for path in paths if path in self.holders and path not in self._written]
         return paths, entries.Contents([self.holders[path].value for path in paths])
@@ -372,6 +395,7 @@ class ObjectGraph:
         """Drop all references to an object."""
         del self._paths[id(self.objects.pop(path))]
         self.with_state.pop(path, None)
+        self.first_classes.pop(path, None)
         if self.holders.pop(path, None) and self._blocks is not None:
             if self._places[path] < self._num_watched:
                 self._watch.forget(self._places[path])
@@ -400,7 +424,10 @@ def label_of(key: Any, position: int) -> str:
     return f"[{key!r}]" if type(key) in SCALARS else f"[#{position}]"
 
 
-def _is_library_container(cls: Any) -> bool:
+def _is_library_container(value: Any) -> bool:
+    cls: Any = type(value)
+    if cls in python_containers.CLASSES:
+        return python_containers.may_be_state(value)
     is_object = kind_of_class(cls) is Kind.OBJECT
     return library_data.is_stamped_class(cls) or (is_object and origins.is_container_class(cls))
 
@@ -420,7 +447,7 @@ def _is_input_file(file: Any) -> bool:
 def _is_unsavable(kind: Kind, value: Any) -> bool:
     """Return True for a value whose state a snapshot cannot hold.
 
-    Examples are a file that is both read and written, a writable memory map, a queue and an
+    Examples are a file that is both read and written, a writable memory map, a pipe and an
     iterator.
     """
     if kind is Kind.FILE:

@@ -78,6 +78,8 @@ _FRAMEWORKS = (
 )
 """Never part of the project, even as a checkout."""
 
+_STANDARD_FOLDER = sysconfig.get_path("stdlib")
+
 _NAMESPACES = (argparse.Namespace, SimpleNamespace, UserDict)
 
 
@@ -119,13 +121,13 @@ def is_from_library(code: Any) -> bool:
     return _package_of(code) in LIBRARIES or _package_of(code) in _FRAMEWORKS
 
 
-@functools.lru_cache(maxsize=4096)
+@functools.cache
 def _is_project_module(name: str, path: str | None) -> bool:
     if name == "__main__":
         return True
     if path is None or name.partition(".")[0] in _FRAMEWORKS:
         return False
-    return not (path.startswith(sysconfig.get_path("stdlib")) or is_installed(name, path))
+    return not (path.startswith(_STANDARD_FOLDER) or is_installed(name, path))
 
 
 def is_open_class(kind: Any, libraries: frozenset[str] = LIBRARIES) -> bool:
@@ -148,12 +150,12 @@ def is_container_class(kind: Any) -> bool:
 @functools.lru_cache(maxsize=4096)
 def belongs_to_process(kind: Any) -> bool:
     """Return True for the class of a lock, a logger, a progress bar or the like."""
-    modules = [
-        f"{base.__module__}."
-        for base in kind.__mro__
-        if base.__module__ != "contextlib" or base is kind
-    ]
-    return any(module.startswith(f"{name}.") for module in modules for name in _OF_THE_PROCESS)
+    bases = (base for base in kind.__mro__ if base.__module__ != "contextlib" or base is kind)
+    return any(is_module_of_process(base.__module__) for base in bases)
+
+
+def is_module_of_process(module: str) -> bool:
+    return any(f"{module}.".startswith(f"{name}.") for name in _OF_THE_PROCESS)
 
 
 @functools.lru_cache(maxsize=4096)

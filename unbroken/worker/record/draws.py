@@ -3,19 +3,26 @@ each rank.
 
 A set-up that splits its data with an unseeded `random.shuffle` would otherwise train on another
 split after a restart. Only the seeds of pseudo-random generators are replaced. `os.urandom`, and
-with it `secrets`, `uuid` and `SystemRandom`, is left alone.
+with it `secrets`, `uuid` and `SystemRandom`, may make a secret, which the run folder must not give
+away. So its bytes are replaced only in a line or a function with "seed" in its text or name:
+
+    torch.manual_seed(secrets.randbits(32))
 """
 
 from __future__ import annotations
 
 import functools
+import linecache
+import os
 import random
+import re
 import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from importlib.machinery import ModuleSpec
+from types import FrameType
 from typing import Any
 
 from xxhash import xxh3_128_intdigest
@@ -25,6 +32,11 @@ from unbroken.patching.patch import Patch
 from unbroken.worker import modules
 from unbroken.worker.record.callers import call_site, job_caller
 from unbroken.worker.record.hook import Hook
+
+MAX_SEED_BYTES = 16
+"""More entropy at once is never replaced, because a cryptographic key may have a "seed" too."""
+
+_SEED = re.compile(r"(?i)(?<![a-z])seed(?![a-z])")
 
 
 class Draws(ExitStack):
@@ -52,6 +64,9 @@ class Draws(ExitStack):
         }
         for name in [name for name in self._waiting if name in sys.modules]:
             self._waiting.pop(name)(sys.modules[name])
+        for owner, name in ((os, "urandom"), (random, "_urandom")):
+            hook = Hook(getattr(owner, name), self._urandom)
+            self.enter_context(Patch(declared.UNSEEDED_DRAWS, owner, **{name: hook}))
         self.callback(modules.around_each_load(declared.UNSEEDED_DRAWS, self._load))
 
     def change_rank(self, rank: int) -> None:
@@ -84,18 +99,24 @@ class Draws(ExitStack):
     def _derived(self, name: str, bits: int) -> int:
         return xxh3_128_intdigest(f"{self._seed} {self._rank} {name}".encode()) % (1 << bits)
 
-    def _next_seed(self, bits: int) -> int | None:
+    def _next_seed(self, bits: int, *, may_be_secret: bool = False) -> int | None:
         """Return the seed for a new generator of the set-up, or None to leave it real entropy.
 
         Each call site counts its own calls, so a branch that a restart skips, as for a cache,
         shifts no other seed.
         """
-        caller = job_caller() if self._is_set_up() and not self._is_importing else None
-        if caller is None:
+        skipped = ("uuid.",) if may_be_secret else ()
+        caller = job_caller(skipped) if self._is_set_up() and not self._is_importing else None
+        if caller is None or (may_be_secret and not _names_seed(caller)):
             return None
-        site = call_site(caller)
+        site = call_site(caller) + " bytes" * may_be_secret
         self._num_calls[site] += 1
         return self._derived(f"{site} {self._num_calls[site]}", bits)
+
+    def _urandom(self, original: Callable[[int], bytes], size: int, /) -> bytes:
+        drawn = original(size)
+        seed = self._next_seed(128, may_be_secret=True) if size <= MAX_SEED_BYTES else None
+        return drawn if seed is None else random.Random(seed).randbytes(size)
 
     def _seed_python(self, module: Any) -> None:
         original = module.Random.seed
@@ -171,6 +192,14 @@ class Draws(ExitStack):
             sys.modules["numpy.random"].set_state(before["numpy"])
         elif "numpy" in unseeded:
             sys.modules["numpy.random"].seed(self._derived("numpy", 32))
+
+
+def _names_seed(frame: FrameType) -> bool:
+    """Return True if the frame's line or the name of its function has the word "seed"."""
+    code = frame.f_code
+    return bool(
+        _SEED.search(f"{code.co_name} {linecache.getline(code.co_filename, frame.f_lineno)}")
+    )
 
 
 def _states() -> dict[str, Any]:

@@ -143,3 +143,18 @@ sums = running_sum(); next(sums)
     )
     assert script.attached(fail_after=4) is None
     assert "sums could not be restored" in script.refusal()
+
+
+def test_a_gradient_without_an_optimizer_is_kept_at_another_batch_size(tmp_path):
+    text = """
+        model.extra = torch.nn.Parameter(torch.zeros(()))
+        loader = DataLoader(torch.ones(32, 8), {})
+        for batch in loader:
+            (model.extra * len(batch)).backward()
+            update(batch)
+        result = model.extra.grad
+    """
+    script = Script(tmp_path, text.format(2))
+    script.attached(fail_after=7, every=2)
+    script.write(text.format(4))
+    assert script.attached()[1] == 32 and script.num_updates == 5

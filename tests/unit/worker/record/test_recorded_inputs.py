@@ -216,6 +216,21 @@ def test_unseeded_draws_repeat_on_each_rank_and_secrets_do_not(job):
     assert len(set(unique)) == len(unique)
 
 
+def seed_all():
+    return os.urandom(2)
+
+
+def test_entropy_that_the_set_up_draws_as_a_seed_is_repeated(job):
+    drawn, keys = [], set()
+    for how in ({"round_": "0"}, {"launch": "second"}, {"launch": "second", "rank": 1}):
+        with job.start(**how):
+            seed = secrets.randbits(32), uuid.uuid4().int, random.SystemRandom().randint(0, 1 << 40)
+            drawn.append((*seed, seed_all()))
+            keys.add(seed := secrets.token_bytes(32))
+            job.train()
+    assert drawn[0] == drawn[1] and not set(drawn[1]) & set(drawn[2]) and len(keys) == 3
+
+
 def test_a_job_without_a_run_draws_anew_and_a_seeded_one_as_it_would_alone(job):
     drawn = []
     for _ in range(2):

@@ -41,6 +41,7 @@ Modules:
     counters          finds library objects that have a counter, such as SciPy's samplers
     model_changes     notices the hooks that training adds to the model, and replaced layers
     tags              finds the script's own attributes on parameters and optimizers
+    library_attributes  finds what the script assigns in a library's modules and objects
     process_settings  finds the switches of torch and the environment variables that have changed
     outside_models    names the optimized parameters that are in no model
     changes           detects writes to tensors

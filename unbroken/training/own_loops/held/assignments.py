@@ -25,6 +25,7 @@ from unbroken.state.discovery import entries
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT
 from unbroken.training.own_loops.held.graph import HeldGraph, Owner
+from unbroken.training.own_loops.held.library_attributes import NewAttributes
 from unbroken.training.own_loops.held.record import Change
 from unbroken.training.own_loops.held.tags import Tags
 
@@ -70,6 +71,7 @@ class AssignmentTracker:
             for path, value in {**graph.optimizers, **graph.with_gradients}.items()
         }
         self._tags = Tags(graph.taggable)
+        self._new_attributes = NewAttributes(graph.unsearched_layers, graph.assigned.names)
         graph.watch()
 
     def find(self) -> list[Assignment]:
@@ -89,7 +91,7 @@ class AssignmentTracker:
         ]
         found += [
             Assignment(path, key, f"{path.removeprefix(':')}.{key}", value)
-            for path, key, value in self._tags.changed()
+            for path, key, value in (*self._tags.changed(), *self._new_attributes.changed())
         ]
         for path, optimizer in graph.optimizers.items():
             if self._has_ever_changed(path, optimizer):

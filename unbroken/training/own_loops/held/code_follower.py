@@ -12,8 +12,8 @@ No attribute of the callback leads to `SEEN`, but the bytecode of its method men
 Only the globals that reachable code mentions are added. Searching all globals of a large project
 would be slow, and hardly any of them is state.
 
-`HeldGraph` runs the follower once, after it has walked the objects' attributes. The *project* is
-the user's own code, as opposed to libraries.
+`HeldGraph` runs the follower after it has walked the objects' attributes, and again for the hooks.
+The *project* is the user's own code, as opposed to libraries.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Graph(Protocol):
 
 
 class CodeFollower:
-    """Adds to `graph` what the script's functions and classes lead to. Call `follow` once.
+    """Adds to `graph` what the script's functions and classes lead to.
 
     Args:
         pending: The functions and classes that the graph has met. The graph appends more of them
@@ -59,6 +59,7 @@ class CodeFollower:
     def __init__(self, graph: Graph, pending: deque[Any]) -> None:
         self._graph = graph
         self._pending = pending
+        self._followed_ids: set[int] = set()
         self._added_globals: dict[ModuleType, set[str]] = defaultdict(set)
 
     def follow(self, loop_frame: FrameType | None) -> None:
@@ -69,12 +70,11 @@ class CodeFollower:
         """
         if loop_frame is not None:
             self._add_globals(loop_frame.f_globals, loop_frame.f_code)
-        followed_ids = set()
         self._graph.walk()
         while self._pending:
             code = self._pending.popleft()
-            if id(code) not in followed_ids:
-                followed_ids.add(id(code))
+            if id(code) not in self._followed_ids:
+                self._followed_ids.add(id(code))
                 self._follow_one(code)
             self._graph.walk()
         for module, names in self._added_globals.items():

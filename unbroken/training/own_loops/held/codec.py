@@ -1,13 +1,17 @@
 """Encode one changed value as plain data and tensors, and apply it to a restarted script.
 
 The encoded form of a value is a *node*: a scalar, or a list that begins with a tag.
-`unbroken.state.discovery` defines most tags. This module adds four, which are stored:
+`unbroken.state.discovery` defines most tags. This module adds these, which are stored:
 
     ["deleted"]                  training has deleted the attribute
     ["optimizer", state]         an optimizer that has replaced one of the same class
     ["dataset", class, pairs]    a data set that training has built, by its attributes
     ["copy", source, layers]     a module like the trained module `source`, as after
                                  `self.teacher = copy.deepcopy(model)` during training
+    ["closure", parts, *place]   a function with its cells, defaults and keyword defaults
+    ["first function", path]     the set-up's function, even if a hook has since replaced it
+    ["cell", pairs]              a variable of such a function
+    ["bound", parts]             a `functools.partial` with its function, arguments and keywords
 
 The script's *set-up* is its code before the training, which a restart runs again. An object that
 the set-up has built is encoded as a reference to its path, such as "trainer.ref_model".
@@ -16,8 +20,10 @@ the set-up has built is encoded as a reference to its path, such as "trainer.ref
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from types import CellType, FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -27,7 +33,7 @@ from torch.optim import Optimizer
 from torch.utils.data import Dataset, IterableDataset
 
 from unbroken.state import names, packing, sharded, tensors
-from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery import entries, functions, origins
 from unbroken.state.discovery.comparison import Comparison
 from unbroken.state.discovery.decoder import Missing, class_named, put_state
 from unbroken.state.discovery.encoder import state_of
@@ -97,6 +103,7 @@ class HeldEncoder(InitialEntriesEncoder):
         self.shards: dict[int, torch.Tensor] = {}
         self.has_aliases = False
         self._models = models
+        self._is_trial = False
         # These belong to the change that is being encoded.
         self._is_in_dataset = False
         self._unsavable: list[Any] = []
@@ -129,6 +136,8 @@ class HeldEncoder(InitialEntriesEncoder):
     def value(self, path: str, value: Any, depth: int = 0) -> Any:
         self._nodes_left -= 1
         self.has_aliases |= id(value) in self._numbers
+        if first_path := self.initial_entries.function_paths.get(id(value)):
+            return ["first function", first_path]
         return super().value(path, value, depth)
 
     def items(self, path: str, value: Any, depth: int = 0) -> list[Any]:
@@ -166,9 +175,11 @@ class HeldEncoder(InitialEntriesEncoder):
                 for name, layer in value.named_modules()
             ]
             return ["copy", source, layers]
+        if type(value) is CellType:
+            return ["cell", self.all_pairs(path, entries.read(value) or {}, depth, is_dict=False)]
         node = super().mutable(path, value, depth)
         if node is None:
-            return None
+            return self._function(path, value, depth) if kind is Kind.CODE else None
         tag = node[0]
         # A DTensor ("shard") and a `state_dict()` ("state") can only be loaded into a counterpart.
         if tag in ("shard", "state") and not has_counterpart:
@@ -183,6 +194,31 @@ class HeldEncoder(InitialEntriesEncoder):
         if kind_of(value) is not Kind.CODE:
             self._unsavable.append(value)
         return super().unsavable(path, value)
+
+    def _function(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        """Encode a closure or a partial function, if all that it holds can be saved.
+
+        An object that is saved in another way would come back as a copy, so it does not count.
+        """
+        place: list[Any] | None
+        if type(value) is functools.partial and not vars(value):
+            tag, place, parts = "bound", [], [value.func, value.args, value.keywords]
+        elif type(value) is FunctionType and origins.is_from_project(value):
+            parts = [value.__closure__ or (), value.__defaults__, value.__kwdefaults__]
+            tag, place = "closure", functions.place_of_code(value)
+        else:
+            return None
+        if place is None:
+            return None
+        if not self._is_trial:
+            trial = HeldEncoder(self.graph, self.initial_entries, self._models)
+            trial._is_trial = True
+            trial._numbers[id(value)] = -1
+            trial.value(path, parts, depth)
+            del trial._numbers[id(value)]
+            if -1 in trial._numbers.values() or self.graph.ignored_ids & trial._numbers.keys():
+                return None
+        return [tag, self.value(path, parts, depth), *place]
 
     def _dataset(self, path: str, value: Any, depth: int) -> list[Any] | None:
         """Encode one of `Roots.datasets`, or a data set inside one. Returns None for other data."""
@@ -290,10 +326,15 @@ class HeldDecoder(InitialEntriesDecoder):
             self._put_content(target, change.node)
             return
         live = (entries.read(target) or {}).get(change.key, ABSENT)
-        if change.node != ["deleted"]:
+        if change.node == ["deleted"]:
+            if live is not ABSENT:
+                entries.drop(target, change.key)
+            return
+        try:
             entries.put(target, change.key, self.value(change.node, live))
-        elif live is not ABSENT:
-            entries.drop(target, change.key)
+        except Missing:
+            if id(live) not in self.initial_entries.function_paths:  # else `is_applied` is False
+                raise
 
     def is_applied(self, change: Change) -> bool:
         """Return True if the script now has the saved value. Call after applying all changes.
@@ -306,6 +347,11 @@ class HeldDecoder(InitialEntriesDecoder):
             value = self.graph.objects[change.path]
             if change.key is not None:
                 value = (entries.read(value) or {}).get(change.key, ABSENT)
+        if id(value) in self.initial_entries.function_paths:
+            # Training had replaced the function, and neither the restore nor repeated code has.
+            match change.node:
+                case ["new", *_] | ["keep", _, False]:
+                    return False
         encoder = HeldEncoder(self.graph, self.initial_entries, self._models)
         encoded = encoder.encode(change.path, change.key, change.name, value)
         comparison = Comparison(self.tensors, encoder.tensors)
@@ -315,6 +361,12 @@ class HeldDecoder(InitialEntriesDecoder):
         if change.key is None and kind_of(value) is Kind.SEQUENCE:
             return comparison.has_equal_items(saved, now, is_set=isinstance(value, set))
         return comparison.is_equal(saved, now)
+
+    def value(self, node: Any, live: Any) -> Any:
+        match node:
+            case ["first function", path]:
+                return self.initial_entries.functions[path]
+        return super().value(node, live)
 
     def new(self, number: int, content: list[Any], live: Any) -> Any:
         """Build an object that training had created.
@@ -327,6 +379,20 @@ class HeldDecoder(InitialEntriesDecoder):
                 return live
             case ["dataset", name, attributes]:
                 return self._dataset(number, class_named(name, live), attributes, live)
+            case ["cell", pairs]:
+                cell = self._built[number] = CellType()
+                entries.assign(cell, {}, self.pairs(pairs, {}))
+                return cell
+            case ["bound", parts]:
+                function, args, keywords = self.value(parts, ABSENT)
+                return functools.partial(function, *args, **keywords)
+            case ["closure", parts, module_name, outer, index, mentioned]:
+                cells, *defaults = self.value(parts, ABSENT)
+                function = functions.function_at(module_name, outer, index, mentioned, cells)
+                if function is None or not origins.is_from_project(function):
+                    raise Missing
+                function.__defaults__, function.__kwdefaults__ = defaults
+                return function
             case ["copy", source, layers]:
                 module = self._built[number] = copy.deepcopy(trained_modules(self._models)[source])
                 for layer, stored_tables in zip(module.modules(), layers, strict=False):

@@ -51,12 +51,12 @@ def plain_counting_objects(objects: Mapping[str, Any]) -> Iterator[tuple[str, An
     Looks at the library objects in `objects`, which are by path, and at their direct attributes.
     """
     for holder_path, holder in objects.items():
-        if not _is_unsaved_library_object(holder):
+        if not is_unsaved_library_object(holder):
             continue
         children = [(f"{holder_path}.{name}", child) for name, child in [*vars(holder).items()]]
         for path, value in [(holder_path, holder), *children]:
             if (
-                _is_unsaved_library_object(value)
+                is_unsaved_library_object(value)
                 and _is_plain_data(vars(value), value)
                 and _has_counter(value, type(holder))
             ):
@@ -86,7 +86,7 @@ class LibraryCounters:
         path_by_id = {
             id(value): path
             for path, value in reversed(list(objects.items()))
-            if id(value) not in saved_ids and _is_unsaved_library_object(value)
+            if id(value) not in saved_ids and is_unsaved_library_object(value)
         }
         self._integers = [
             _WatchedInteger(f"{path}.{name}", type(objects[path]), vars(objects[path]), name, value)
@@ -111,7 +111,7 @@ class LibraryCounters:
         return [path for path, value in saved.items() if now.get(path) != value]
 
 
-def _is_unsaved_library_object(value: Any) -> bool:
+def is_unsaved_library_object(value: Any) -> bool:
     """Return True for an object of a known library that nothing else saves.
 
     Models, optimizers, schedulers and loaders are saved in other ways.

@@ -31,7 +31,7 @@ from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
-from types import CellType, FunctionType, ModuleType
+from types import CellType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -44,7 +44,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from unbroken.core.interpreter.instances import has_dict
 from unbroken.data.loader_graph import ids_below
 from unbroken.state import names, sharded, wrappers, zero3
-from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery import entries, functions, origins
 from unbroken.state.discovery.deep_watch import MAX_HASHED_BYTES
 from unbroken.state.discovery.encoder import is_dense
 from unbroken.state.discovery.graph import MAX_ITEMS, Holder, ObjectGraph
@@ -56,8 +56,13 @@ from unbroken.state.packing import SCALARS
 from unbroken.state.parts import Parts
 from unbroken.training.own_loops.deepspeed_engines import layers_of
 from unbroken.training.own_loops.held.code_follower import CodeFollower
-from unbroken.training.own_loops.held.counters import plain_counting_objects
+from unbroken.training.own_loops.held.counters import (
+    is_unsaved_library_object,
+    plain_counting_objects,
+)
+from unbroken.training.own_loops.held.library_attributes import AssignedNames
 from unbroken.training.own_loops.held.loop_variables import LoopVariables
+from unbroken.training.own_loops.held.model_changes import project_hooks
 from unbroken.training.own_loops.held.roots import Roots, frame_of
 from unbroken.training.own_loops.held.tags import tags_of
 
@@ -133,6 +138,8 @@ class HeldGraph(ObjectGraph):
             The Hugging Face Trainer clears only the model's gradients, so these gradients add up
             from step to step, and are state.
         taggable: The parameters, plain tensors and torch's optimizers, by path. See `tags`.
+        assigned: The attributes that the script's source assigns. See `library_attributes`.
+        unsearched_layers: By path, the libraries' layers in which the script has no attribute yet.
         registries: The paths of the dicts `_parameters`, `_buffers` and `_modules` of untrained
             modules.
         layer_registries: The paths of the dicts `_modules` of trained modules.
@@ -151,6 +158,8 @@ class HeldGraph(ObjectGraph):
         self.optimizers: dict[str, Optimizer] = {}
         self.with_gradients: dict[str, torch.Tensor] = {}
         self.taggable: dict[str, Any] = {}
+        self.assigned = AssignedNames()
+        self.unsearched_layers: dict[str, nn.Module] = {}
         self.registries: set[str] = set()
         self.layer_registries: set[str] = set()
         self.classes: dict[str, type] = {}
@@ -200,14 +209,10 @@ class HeldGraph(ObjectGraph):
             if has_dict(type(root)):
                 self._watch_settings(name, root)
         self.walk()
+        follower = CodeFollower(self, self._pending_code)
         if roots.follows_code:
             self.ignored_ids.update(_ids_of_extras([parts.extras, parts.rank_extras]))
-            try:
-                self._follow_code()
-            except Exception:  # noqa: BLE001
-                # A variable may hold anything. Our search must not end a job that would run without
-                # unbroken (invariant I23 in docs/architecture.md).
-                self.unexplored.append("the script's variables")
+            self._follow_code(follower, frame_of(self.loop))
         # The parameters that only an unregistered optimizer refers to.
         for path, optimizer in self.optimizers.items():
             parameters = (one for group in optimizer.param_groups for one in group["params"])
@@ -217,6 +222,43 @@ class HeldGraph(ObjectGraph):
         self.walk_container_attributes()
         self._add_tags(parts)
         self._add_layer_registries()
+        self._add_assigned_in_libraries({**roots.named(), **self.objects})
+        for path, hook in project_hooks(
+            [*self.modules().values()], parts.optimizers.values()
+        ).items():
+            # Whoever saves the loop's variables also saves those that a hook shares with the loop.
+            if roots.follows_code or not functions.shares_running_variables(hook):
+                self.add(path, hook)
+        self.walk()
+        if roots.follows_code:
+            self._follow_code(follower)
+
+    def _add_assigned_in_libraries(self, objects: Mapping[str, Any]) -> None:
+        """Watch the attributes that the script assigns in a library's objects and namespaces.
+
+        The name alone does not tell whose attribute a line assigns. So in an object it must hold a
+        scalar that the object's own methods leave alone.
+        """
+        for found_at, value in objects.items():
+            is_watched = id(value) in self.ignored_ids or self.path_of(value) in self.holders
+            cls: Any = type(value)
+            if is_watched or is_settings_class(cls) or not is_unsaved_library_object(value):
+                continue
+            scalars = {name for name, one in vars(value).items() if type(one) in SCALARS}
+            if found := (scalars & self.assigned.names).difference(
+                *map(origins.reassigned_by, cls.__mro__)
+            ):
+                self._only_names[id(value)] = found
+                self._watch_as_state(self.register(found_at, value), value)
+        for namespace, found in self.assigned.by_namespace.items():
+            self._only_names[id(namespace)] = found
+            self._watch_as_state(self.add_namespace(namespace), namespace)
+
+    def _watch_as_state(self, path: str, value: Any) -> None:
+        """Search a library's object, and count its numbers as training state."""
+        self.classes[path] = type(value)
+        self.owners[path] = Owner(path, has_tensors=True, is_variable=kind_of(value) is Kind.CODE)
+        self._visit_entries(path, value)
 
     def _add_layer_registries(self) -> None:
         """Watch the trained modules for new layers, except a library's that have no submodule."""
@@ -429,6 +471,7 @@ class HeldGraph(ObjectGraph):
         self.tensors.pop(path, None)
         self.optimizers.pop(path, None)
         self.taggable.pop(path, None)
+        self.unsearched_layers.pop(path, None)
         self.with_gradients.pop(f"{path} gradient", None)
 
     # -- objects -----------------------------------------------------------------------------------
@@ -584,10 +627,7 @@ class HeldGraph(ObjectGraph):
             if id(value) in self.ignored_ids or self.path_of(value) in self.holders:
                 continue
             self._counting_ids.add(id(value))
-            path = self.register(found_at, value)
-            self.classes[path] = type(value)
-            self.owners[path] = Owner(path, has_tensors=True)  # so its numbers are training state
-            self._visit_entries(path, value)
+            self._watch_as_state(self.register(found_at, value), value)
         self.walk()
 
     # -- the registered parts ----------------------------------------------------------------------
@@ -658,9 +698,13 @@ class HeldGraph(ObjectGraph):
             added = {
                 name for name in self.entries_of(module) or () if not name.startswith(("_", "ds_"))
             }
-            if not added or self._wraps_trained_module(path, module):
+            if self._wraps_trained_module(path, module):
                 return
-            self._only_names[id(module)] = added
+            if not added:
+                self.unsearched_layers[path] = module
+                return
+            later = self.assigned.names - vars(module).keys() - origins.library_attributes(cls)
+            self._only_names[id(module)] = added | later
         super().visit(path, module)
 
     def _watch_settings(self, path: str, holder: Any) -> None:
@@ -728,20 +772,27 @@ class HeldGraph(ObjectGraph):
 
     # -- variables and code ------------------------------------------------------------------------
 
-    def _follow_code(self) -> None:
-        """Add what the loop's variables hold, and the globals that reachable code mentions."""
-        frame = frame_of(self.loop)
+    def _follow_code(self, follower: CodeFollower, frame: FrameType | None = None) -> None:
+        """Add what the variables of the loop's frame hold, and the globals that code mentions."""
         self._is_following_code = True
-        if frame is not None:
-            self.loop_variables.read(frame)
-            variables = self.loop_variables.initial_values
-            # Another variable may hold a part of a loader, such as its generator.
-            for value in variables.values():
-                if kind_of(value) is Kind.DATA:
-                    self.ignored_ids |= ids_below(value)
-            for name, value in variables.items():
-                self.add(name, value, key=name)
-        CodeFollower(self, self._pending_code).follow(frame)
+        try:
+            if frame is not None:
+                self._add_variables(frame)
+            follower.follow(frame)
+        except Exception:  # noqa: BLE001
+            # A variable may hold anything. Our search must not end a job that would run without
+            # unbroken (invariant I23 in docs/architecture.md).
+            self.unexplored.append("the script's variables")
+
+    def _add_variables(self, frame: FrameType) -> None:
+        self.loop_variables.read(frame)
+        variables = self.loop_variables.initial_values
+        # Another variable may hold a part of a loader, such as its generator.
+        for value in variables.values():
+            if kind_of(value) is Kind.DATA:
+                self.ignored_ids |= ids_below(value)
+        for name, value in variables.items():
+            self.add(name, value, key=name)
 
     def is_searched_class(self, cls: Any) -> bool:
         """Return True if the attributes and methods of a class may lead to the script's state."""

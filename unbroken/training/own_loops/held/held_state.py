@@ -153,7 +153,10 @@ class HeldState:
 
     def first_layers(self) -> dict[str, str]:
         """Describe the layers that training has replaced, as a restarted script builds them."""
-        return self._layers.first_descriptions()
+        selection = self._selection
+        return self._layers.first_descriptions(
+            selection.graph.changed_classes() if selection else ()
+        )
 
     def objects(self) -> dict[str, Any]:
         """Return the script's objects by path. Call after the start-up hooks."""
@@ -180,6 +183,7 @@ class HeldState:
         """Stop scanning, and drop the references to the script's objects."""
         self._is_scanning = False
         self._selection = None
+        self._entries_before_hooks.functions = {}
         self._counters = LibraryCounters({}, ())
         self._hooks, self._layers = AddedHooks({}, ()), ReplacedLayers({})
         self._script_tensors.close()
@@ -376,15 +380,16 @@ class HeldState:
     def settle(self, rank_state: Mapping[str, Any] | None = None) -> None:
         """Put the restored values in their places, check them, and set `mismatch`.
 
-        Call after the start-up hooks. Does nothing unless `restore` was called since the last call.
+        Call after the start-up hooks. What the script changes after the first call is state. There
+        is nothing to put back unless `restore` was called since the last call.
 
         Args:
             rank_state: What else this rank has restored, such as the states of callbacks.
         """
+        selection = self._ensure_selection()
         if not self._must_settle:
             return
         self._must_settle = False
-        selection = self._ensure_selection()
         selection.graph.watch_gradients(self.outside_models.read())
         selection.graph.watch_saved_gradients(change.path for change in self._record.changes)
         if overwritten := self._overwritten_since_restore(selection.graph):

@@ -16,7 +16,9 @@ Two cases are stricter:
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from pathlib import PurePath
+from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
 from unbroken.state.discovery.decoder import Decoder, Missing
@@ -31,11 +33,15 @@ class InitialEntries:
 
     Attributes:
         by_path: For the path of each object, its entries by key, attribute name or index.
+        functions: By path, the functions that the script has after its set-up.
+        function_paths: Those paths by the function's id.
     """
 
     def __init__(self, graph: ObjectGraph) -> None:
         self.by_path: dict[str, dict[Any, Any]] = {}
         self._sequence_lengths: dict[str, int] = {}
+        self.functions = dict(graph.of_type((FunctionType, BuiltinFunctionType, partial)))
+        self.function_paths = {id(function): path for path, function in self.functions.items()}
         for path, value in graph.objects.items():
             if issubclass(type(value), tuple):
                 self._add_sequence(path, value)
@@ -53,8 +59,9 @@ class InitialEntries:
 
         A hook such as `on_train_begin` may measure the model's first loss, which gives another
         number after a restart. That number must count as changed, so that it is stored. A token
-        that the hook has read must not.
+        that the hook has read must not. The start of an epoch may likewise wrap a function again.
         """
+        self.functions, self.function_paths = before_hooks.functions, before_hooks.function_paths
         for path, after in self.by_path.items():
             before = before_hooks.by_path.get(path, {})
             numbers = {key: value for key, value in before.items() if not _has_text(value)}

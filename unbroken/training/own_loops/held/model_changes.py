@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from operator import attrgetter
 from types import BuiltinFunctionType, FunctionType, MethodType
@@ -65,13 +65,7 @@ class AddedHooks:
 
     def __init__(self, modules: Mapping[str, nn.Module], optimizers: Iterable[Optimizer]) -> None:
         self._modules = modules
-        self._other_holders = [
-            vars(member).get(name)
-            for one in optimizers
-            for member in members(one).values()
-            for name in _OF_OPTIMIZER
-        ]
-        self._other_holders += _OF_ALL_MODULES(nn.modules.module)
+        self._optimizers = list(optimizers)
         self._searched_up_to = 0
         self._hooks: dict[int, tuple[str, Mapping[int, Any]]] = {}
         """By its number, each hook's name and the dict that holds it."""
@@ -109,13 +103,7 @@ class AddedHooks:
         added: set[str] = set()
         if first == self._searched_up_to:
             return added, removed_names
-        modules = list(self._modules.values())
-        by_module = map(attrgetter("_parameters"), modules)
-        parameters = [one for held in by_module for one in held.values() if one is not None]
-        holders = chain(
-            *map(_OF_MODULE, modules), *map(_OF_PARAMETER, parameters), self._other_holders
-        )
-        for holder in filter(None, holders):
+        for holder in _hook_tables(list(self._modules.values()), self._optimizers):
             for number, hook in holder.items():
                 if number >= first and (name := _name_of(hook)):
                     self._hooks[number] = name, holder
@@ -166,9 +154,13 @@ class ReplacedLayers:
     def _describe(paths: Iterable[str], layers: Mapping[str, nn.Module]) -> dict[str, str]:
         return {path: describe_module(layers[path]) if path in layers else "" for path in paths}
 
-    def first_descriptions(self) -> dict[str, str]:
-        """Describe the set-up's layers that `read` has found replaced, by name in the model."""
-        return {path.removeprefix("model."): self._initial[path] for path in self._replaced}
+    def first_descriptions(self, also: Iterable[str]) -> dict[str, str]:
+        """Describe the set-up's layers that `read` has found replaced, by name in the model.
+
+        `also` has further paths, such as those of the objects whose class has changed.
+        """
+        paths = self._replaced | (self._initial.keys() & also)
+        return {path.removeprefix("model."): self._initial[path] for path in paths}
 
     def _read_layers(self) -> dict[str, nn.Module]:
         return {
@@ -179,11 +171,44 @@ class ReplacedLayers:
         }
 
 
-def _name_of(hook: Any) -> str:
-    """Return the name of a hook, or "" for one of a framework, which adds its hooks again."""
+def project_hooks(modules: list[nn.Module], optimizers: Iterable[Optimizer]) -> dict[str, Any]:
+    """Return the hooks that the project has defined, by paths such as "hooks.apply_mask 1"."""
+    counts: Counter[str] = Counter()
+    found = {}
+    for table in _hook_tables(modules, optimizers):
+        for hook in table.values():
+            if origins.is_from_project(_code_of(hook)):
+                counts[name := _name_of(hook)] += 1
+                found[f"{name} {counts[name]}"] = hook
+    return found
+
+
+def _hook_tables(
+    modules: list[nn.Module], optimizers: Iterable[Optimizer]
+) -> Iterator[Mapping[int, Any]]:
+    """Yield the dicts in which torch keeps hooks by their numbers, unless they are empty."""
+    by_module = map(attrgetter("_parameters"), modules)
+    parameters = [one for held in by_module for one in held.values() if one is not None]
+    inner = (member for one in optimizers for member in members(one).values())
+    tables = chain(
+        *map(_OF_MODULE, modules),
+        *map(_OF_PARAMETER, parameters),
+        (vars(member).get(name) for member in inner for name in _OF_OPTIMIZER),
+        _OF_ALL_MODULES(nn.modules.module),
+    )
+    return filter(None, tables)
+
+
+def _code_of(hook: Any) -> Any:
+    """Return the function or the class behind a hook."""
     while type(hook) in (functools.partial, MethodType):
         hook = hook.func if type(hook) is functools.partial else hook.__func__
-    code = hook if type(hook) in (FunctionType, BuiltinFunctionType) else type(hook)
+    return hook if type(hook) in (FunctionType, BuiltinFunctionType) else type(hook)
+
+
+def _name_of(hook: Any) -> str:
+    """Return the name of a hook, or "" for one of a framework, which adds its hooks again."""
+    code = _code_of(hook)
     # No framework hooks in a bare operator, such as `torch.sign`.
     is_of_script = type(code) is BuiltinFunctionType or not origins.is_from_library(code)
     return f"hooks.{code.__name__.strip('<>')}" if is_of_script else ""

@@ -1,4 +1,4 @@
-"""Tell from a class's bytecode which attributes its methods may read from an earlier call.
+"""Tell from the script's bytecode which attributes and variables it may read from an earlier call.
 
     def forward(self, x):
         self.hidden = self.cell(x, self.hidden.detach())    # state: the old value is read
@@ -13,29 +13,31 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
-from types import CodeType
+from collections.abc import Iterable
+from types import CodeType, FunctionType
 from typing import NamedTuple
 
 from torch import nn
 
-_LOADS = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_CONST")  # a constant may be a name for `getattr`
+_STORES = ("STORE_ATTR", "STORE_DEREF", "STORE_GLOBAL")
+_LOADS = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_CONST")
+"""A constant may be a name for `getattr`."""
 
 
 class Reads(NamedTuple):
-    """The names of attributes, on any object.
+    """The names of globals, of a closure's variables, and of attributes on any object.
 
     Attributes:
-        earlier: Those that a method may read without having assigned them.
-        recurrent: Those of them that the same method assigns too.
+        earlier: Those that a function may read without having assigned them.
+        recurrent: Those of them that the same function assigns too, or detaches at once.
     """
 
     earlier: frozenset[str]
     recurrent: frozenset[str]
 
 
-@functools.lru_cache(maxsize=4096)
-def reads_of(cls: type) -> Reads:
-    """Return what the methods and properties of a class read, apart from `__init__`."""
+def reads_of(cls: type, functions: Iterable[FunctionType]) -> Reads:
+    """Return what these functions and a class's methods and properties read, except `__init__`."""
     members = (
         member.fget if type(member) is property else member
         for base in cls.__mro__
@@ -44,26 +46,31 @@ def reads_of(cls: type) -> Reads:
         if name != "__init__"
     )
     methods = map(inspect.unwrap, filter(inspect.isfunction, members))
-    found = [_reads_in(method.__code__) for method in methods if inspect.isfunction(method)]
+    found = [_reads_in(one.__code__) for one in (*methods, *functions) if inspect.isfunction(one)]
     return Reads(
         frozenset().union(*(one.earlier for one in found)),
         frozenset().union(*(one.recurrent for one in found)),
     )
 
 
+@functools.lru_cache(maxsize=16384)
 def _reads_in(code: CodeType) -> Reads:
     """Return one function's reads. A store hides later reads only if no jump can skip it."""
-    earlier, stored, surely_stored = set(), set(), set()
+    earlier, stored, surely_stored, detached = set(), set(), set(), set[str | None]()
+    previous = None
     skippable_until = 0  # a jump may pass over the instructions before this offset
     for one in dis.get_instructions(code):
         if one.opcode in dis.hasjrel or one.opcode in dis.hasjabs:
             skippable_until = max(skippable_until, one.argval)
-        elif one.opname == "STORE_ATTR":
+        elif one.opname in _STORES:
             stored.add(one.argval)
             if one.offset >= skippable_until:
                 surely_stored.add(one.argval)
         elif one.opname in _LOADS and type(one.argval) is str:
             earlier |= {one.argval} - surely_stored
+            if one.argval in ("detach", "data"):
+                detached.add(previous)
         elif type(one.argval) is CodeType:
             earlier |= _reads_in(one.argval).earlier - surely_stored
-    return Reads(frozenset(earlier), frozenset(earlier & stored))
+        previous = one.argval if one.opname in _LOADS and type(one.argval) is str else None
+    return Reads(frozenset(earlier), frozenset(earlier & (stored | detached)))

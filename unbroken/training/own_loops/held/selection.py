@@ -15,6 +15,7 @@ import enum
 import re
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -54,8 +55,8 @@ class Fate(enum.Enum):
     """Tensors, random generators, and the plain values of training state."""
 
     IGNORED = enum.auto()
-    """Neither saved nor mentioned: files, locks, closures, activations, and tensors that another
-    part of the snapshot holds.
+    """Neither saved nor mentioned: files, locks, activations that no later step reads, and tensors
+    that another part of the snapshot holds.
     """
 
     LEFT = enum.auto()
@@ -107,6 +108,7 @@ class Selection:
         }
         # The large values that are left to the script. They are not encoded again.
         self._large_and_left: dict[str, Fate] = {}
+        self._reads: dict[type, Reads] = {}
         # What the graph cannot watch, or has stopped watching. These paths may have changed.
         self._unwatched = [*graph.lost, *graph.unexplored]
 
@@ -192,9 +194,13 @@ class Selection:
         kind = kind_of(one.value)
         is_new = self.graph.path_of(one.value) is None
         if is_new and kind is Kind.CODE:
-            return Fate.SAVED if one.change.node[0] == "new" else Fate.IGNORED
+            # A restart that still has the set-up's function in that place must stop.
+            has_replaced = one.name not in self.assignments.initially_empty
+            is_needed = has_replaced and one.name in self.encoder.unsaved
+            is_saved = one.change.node[0] != "keep" and one.change.node != ["again", -1]
+            return Fate.SAVED if is_needed or is_saved else Fate.IGNORED
         is_activation = is_new and kind is Kind.TENSOR and not one.value.is_leaf
-        if is_activation and _attribute_of(one, owner) not in self._reads_of(owner).recurrent:
+        if is_activation and not self._may_be_carried(one, owner):
             return Fate.IGNORED
         # A script that calls unbroken may fill a variable such as `losses = []` only for a plot.
         collects_outputs = owner.is_container and not (
@@ -269,6 +275,16 @@ class Selection:
             return False
         return has_tensors or is_trainer or owner in self.assignments.owners_with_metrics
 
+    def _may_be_carried(self, one: EncodedChange, owner: Owner) -> bool:
+        """Return True for an activation that the next step may read.
+
+        One that another function reads, such as a feature map for a loss, is usually of the same
+        step. It is saved all the same if that is cheap.
+        """
+        name, reads = _attribute_of(one, owner), self._reads_of(owner)
+        is_cheap = not one.unsavable and one.value.nbytes <= MAX_OUTPUT_BYTES
+        return name in (reads.earlier if is_cheap else reads.recurrent)
+
     def _is_output(self, one: EncodedChange, owner: Owner) -> bool:
         """Return True for large new tensors that a layer of the model keeps for others to see."""
         if not owner.is_layer or kind_of(one.value) is Kind.DATA:
@@ -285,7 +301,10 @@ class Selection:
 
     def _reads_of(self, owner: Owner) -> Reads:
         cls: Any = type(self.graph.objects.get(owner.path))
-        return reads_of(cls)
+        if cls not in self._reads:
+            functions = (function for _, function in self.graph.of_type(FunctionType))
+            self._reads[cls] = reads_of(cls, filter(self.graph.is_from_project, functions))
+        return self._reads[cls]
 
     def _owner_of(self, one: EncodedChange) -> Owner:
         """Return the owner of the changed object. The path of a gradient has none of its own."""
@@ -299,6 +318,8 @@ def _is_part_of_model(layer: Any) -> bool:
 
 def _attribute_of(one: EncodedChange, owner: Owner) -> str:
     """Return the owner's attribute that leads to a change: "memory" for "model.cell.memory[0]"."""
+    if one.change.key == "cell_contents":  # a closure's variable, which ends the cell's path
+        return one.change.path.rpartition(".")[2]
     return re.split(r"\W", one.name.removeprefix(f"{owner.path}."))[0]
 
 

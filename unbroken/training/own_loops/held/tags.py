@@ -15,6 +15,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.graph import ABSENT
 
 _OF_LIBRARIES = ("_", "ds_", "grad_sample", "main_grad", "summed_grad")
 """The prefixes of what DeepSpeed, Opacus and Transformer Engine keep on parameters."""
@@ -42,10 +43,10 @@ class Tags:
         self._first = self._now = self._read()
 
     def changed(self) -> Iterator[tuple[str, str, Any]]:
-        """Yield the object's path, the name and the value of each new or assigned tag."""
+        """Yield the object's path, the name and the value of each changed tag, or `ABSENT`."""
         if not self._contents.are_unchanged():
             self._contents, self._now = entries.Contents(self._attributes), self._read()
-        for (path, name), value in self._now.items():
+        for (path, name), value in (dict.fromkeys(self._first, ABSENT) | self._now).items():
             is_new = (path, name) not in self._first
             is_assigned = is_new or not entries.is_same(self._first[path, name], value)
             if is_assigned and path in self._objects:  # the graph may have forgotten a tensor
