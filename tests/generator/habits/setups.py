@@ -48,6 +48,16 @@ habit(
 )
 habit(
     "folder",
+    "folder_with_edited_date",
+    3,
+    "LAVIS",
+    tags="other_folder",
+    excludes="ranks",
+    folder=MAKE,
+    values={"out": 'f"out/{seed}-" + time.strftime("%d%m%Y-%H:%M:%S").replace(":", "")'},
+)
+habit(
+    "folder",
     "numbered_folder",
     6,
     "DiT",

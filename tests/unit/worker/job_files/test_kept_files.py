@@ -6,6 +6,7 @@ import mmap
 import os
 import shutil
 import tempfile
+import time
 import uuid
 from pathlib import Path
 
@@ -368,6 +369,27 @@ def test_only_a_uuid_that_names_an_output_is_drawn_again(job, name):
             job.train()
             Path(f"{draws[-1][0]}.pt").touch()
     assert draws[0][0] == draws[1][0] and draws[0][1] != draws[1][1]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "edit"),
+    [
+        ("%Y%m%d%H%M", lambda text: text[:-1]),  # as in LAVIS
+        ("%Y%m%d%H%M", lambda text: text[2:]),
+        ("%d.%m.%Y %H:%M", lambda text: text.replace(" ", "_").replace(":", "")),
+        ("%b %d %H:%M", lambda text: text.lower().replace(" ", "-")),
+        ("%Y%m%dT%H%M", str),
+    ],
+)
+def test_a_time_that_names_an_output_is_repeated_after_an_edit_and_no_other(job, pattern, edit):
+    signed = []
+    for day in (0, 1):
+        now = time.gmtime(1_800_000_000 + 90_000 * day)
+        with job.start():
+            signed.append(time.strftime("%Y%m%dT%H%M%SZ", now))  # as for a request to S3
+            os.makedirs(f"out/{edit(time.strftime(pattern, now))}", exist_ok=True)
+            job.train()
+    assert len(os.listdir("out")) == 1 and signed[0] != signed[1]
 
 
 def test_older_results_that_the_first_set_up_has_moved_away_are_kept(job):
