@@ -114,8 +114,7 @@ def open_run(loop: EnteredLoop, inner: Site | None) -> LoopRun | None:
         # The run has started, so the clean-up above now waits for its end.
         run.exits.push(exits.pop_all())
         if not coming.attachment.is_loop_expected:
-            loop = run.own_loop
-            run.exits.callback(lambda: SIDE_LOOPS.note_run(site, loop.completed))
+            run.exits.callback(lambda: SIDE_LOOPS.note_run(site, run.own_loop.completed))
     return run
 
 
