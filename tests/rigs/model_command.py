@@ -16,10 +16,12 @@ SHELL = 1
 KILLED = -signal.SIGKILL
 STEPS = {
     "tool": ("started", "exited"),
+    "preparation": ("started", "exited"),
     "trainer": ("started", "loaded", "training", "trained", "exited"),
 }
-"""The other kinds train too: "launcher" is torchrun, "spare" one that comes back as a spare,
-"spawner" starts its ranks itself, and "pool" trains in the worker of a process pool.
+"""A "preparation" is a tool that can be repeated. The other kinds train too: "launcher" is
+torchrun, "spare" one that comes back as a spare, "spawner" starts its ranks itself, and "pool"
+trains in the worker of a process pool.
 """
 
 
@@ -40,6 +42,10 @@ class Program:
     @property
     def is_running(self):
         return bool(self.at) and self.waits is None and self.code is None
+
+    @property
+    def trains(self):
+        return self.kind not in ("tool", "preparation")
 
     @property
     def is_launcher(self):
@@ -96,9 +102,10 @@ class Launch:
                 world.programs = [Program(kind, 10 * n) for n, kind in enumerate(world.kinds, 1)]
                 world.shell = None
                 self.apply(ev.WorkersStarting(), ev.CommandStarted(SHELL))
-            case ev.RestartProgram(pid):
+            case ev.RestartProgram(pid, is_preparation):
                 assert by_pid[pid].waits is not None, "a running program is restarted"
-                assert by_pid[pid].kind != "tool", "only a training is repeated"
+                assert by_pid[pid].kind != "tool", "a tool's output is repeated"
+                assert is_preparation == (not by_pid[pid].trains), "it finds its half-made files"
                 starts = by_pid[pid].num_starts + 1
                 vars(by_pid[pid]).update(
                     at="started", waits=None, is_stuck=False, num_starts=starts
@@ -125,7 +132,7 @@ class Launch:
         is_killed = code < 0 or code > 128
         assert (ending is ev.Ending.BY_ITSELF) != is_killed, "a relaunch could skip the program"
         is_excused = world.state.is_stopping or world.state.given_up or program.at == "started"
-        assert is_excused or not is_killed or program.kind == "tool", "a killed training is left"
+        assert is_excused or not is_killed or not program.trains, "a killed training is left"
         if ending is ev.Ending.KILLED_PREPARATION:
             world.excuses |= {"preparation"}
         elif is_killed and program.at == "started":
@@ -148,7 +155,8 @@ class Launch:
         getattr(self, f"_{program.at}")(program)
 
     def _started(self, program):
-        self.apply(ev.ProgramStarted(program.pid, f"{program.pid}.py", 0, program.is_launcher))
+        facts = program.is_launcher, program.kind == "preparation"
+        self.apply(ev.ProgramStarted(program.pid, f"{program.pid}.py", 0, *facts))
 
     def _loaded(self, program):
         pid = program.pid
@@ -245,7 +253,7 @@ class Launch:
     def end_shell(self, code):
         world = self.world
         world.shell = code
-        trainers = {program.pid for program in world.programs if program.kind != "tool"}
+        trainers = {program.pid for program in world.programs if program.trains}
         world.has_script_finished = world.finished == trainers and not world.killed
 
     def see_exit(self):

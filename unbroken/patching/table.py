@@ -191,6 +191,16 @@ EDITED_SCRIPT = Declaration(
     registered_in="worker/recording",
 )
 
+KILLED_ATTEMPT = Declaration(
+    Feature.RECORD,
+    "sys.addaudithook",
+    "After a preparation was killed, keep its second attempt from starting other programs, and "
+    "from opening a half-made database.",
+    ALWAYS,
+    is_permanent=True,
+    registered_in="worker/job_files/killed_attempt",
+)
+
 SHELL_FOLDERS = Declaration(
     Feature.RECORD,
     "PATH",

@@ -31,10 +31,14 @@ class _Request(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Starting(_Request, frozen=True):
-    """A Python program of the command offers to get a placeholder."""
+    """A Python program of the command offers to get a placeholder.
+
+    With `is_in_background`, a shell has started it with `&`.
+    """
 
     argv: list[str]
     variables: dict[str, str]
+    is_in_background: bool = False
 
 
 class Exited(_Request, frozen=True):
@@ -202,6 +206,7 @@ class Answer(Struct, kw_only=True):
 
     Attributes:
         variables: Tells a placeholder to start its program, with these further variables.
+        is_preparation: That program was killed before it showed any sign of training.
         index, number: The training's place in its program from 0, and in the command from 1.
         is_guess: No run had this program's arguments, so `number` is the launcher's guess.
         repeats_set_up: The program has run its set-up with the launch record of another run.
@@ -213,6 +218,7 @@ class Answer(Struct, kw_only=True):
     """
 
     variables: dict[str, str] | None = None
+    is_preparation: bool = False
     index: int = 0
     number: int = 0
     is_guess: bool = False

@@ -39,6 +39,7 @@ from unbroken.worker.attach.trainings import has_run, has_trained, nearest_train
 from unbroken.worker.attached_link import Delegating, Recording, ask, own_placeholder
 from unbroken.worker.job_files.check import watch_files
 from unbroken.worker.job_files.current import end, install, job_files
+from unbroken.worker.job_files.killed_attempt import end_second_attempt
 from unbroken.worker.job_files.own_checkpoints import must_resume
 from unbroken.worker.job_files.process import JobFiles
 from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
@@ -139,6 +140,8 @@ def begin_in_interpreter(argv: Sequence[str]) -> None:
     except UnbrokenError as error:  # Python would only print it, and run the program
         logger.error(error)
         os._exit(error.exit_code)
+    if record is None:
+        end_second_attempt("the launch record is off")
     if is_edited:
         sys.addaudithook(_run_recorded)
 

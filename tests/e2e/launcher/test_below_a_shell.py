@@ -179,9 +179,33 @@ def test_trainings_in_the_background_are_protected_and_a_server_lives_on(tmp_pat
     os.kill(server, signal.SIGKILL)
 
 
-HALF_MADE = (
-    "import os; open('data', 'a').close(); os.path.exists('room') or os.kill(os.getpid(), 9)"
-)
+HALF_MADE = """
+import os
+os.system("[ -e data ] || touch data")
+os.path.exists("room") or os.environ["TORCHELASTIC_RESTART_COUNT"] != "0" or os.kill(os.getpid(), 9)
+"""
+KILLED_ONCE = """
+import os
+from pathlib import Path
+if not os.path.exists("data/first"):
+    os.mkdir("data")
+    Path("data/first").write_text("1")
+    with open("data/second", "a") as file:
+        print("2", file=file, flush=True)
+        os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and os.kill(os.getpid(), 9)
+        print("3", file=file)
+"""
+
+
+@pytest.mark.parametrize("redirect", ["", "> prepare.log", "> rows", "| cat", "& wait $!"])
+def test_a_killed_preparation_runs_again_unless_its_output_is_data(tmp_path, plain, redirect):
+    (tmp_path / "prepare.py").write_text(KILLED_ONCE)
+    job = shell(tmp_path, "echo once >> starts", f"python prepare.py {redirect}", f"{TRAIN} 1")
+    is_repeated = redirect in ("", "> prepare.log")
+    job.finish(0 if is_repeated else 4)
+    assert weights(job) == ({"weights-1": plain["weights-1"]} if is_repeated else {})
+    assert (tmp_path / "data/second").read_text() == ("2\n3\n" if is_repeated else "2\n")
+    assert (tmp_path / "starts").read_text() == "once\n"
 
 
 @pytest.mark.parametrize(

@@ -29,12 +29,16 @@ class Said(_Record, frozen=True):
 
 
 class ProgramStarted(_Record, frozen=True):
-    """A Python program has got a placeholder. `is_launcher` is true of torchrun and its like."""
+    """A Python program has got a placeholder. `is_launcher` is true of torchrun and its like.
+
+    See `Program` for `is_repeatable`.
+    """
 
     pid: int
     script: str
     parent: int = 0
     is_launcher: bool = False
+    is_repeatable: bool = False
 
 
 class RankStarted(_Record, frozen=True):
@@ -188,9 +192,10 @@ class StartCommand(_Record, frozen=True):
 
 
 class RestartProgram(_Record, frozen=True):
-    """Let a held placeholder run its program again."""
+    """Let a held placeholder run its program again. A preparation first takes back its files."""
 
     pid: int
+    is_preparation: bool = False
 
 
 class ReleaseProgram(_Record, frozen=True):

@@ -40,8 +40,12 @@ def with_member(state: State, pid: int, **changes: Any) -> State:
 
 def add_program(state: State, started: ProgramStarted) -> State:
     command = state.command
-    program = Program(script=started.script, parent=started.parent)
-    state = with_command(state, programs={**command.programs, started.pid: program})
+    program = Program(
+        script=started.script, parent=started.parent, is_repeatable=started.is_repeatable
+    )
+    # An earlier program that still runs is a server, or drives others whose work it cannot undo.
+    others = {pid: replace(one, is_repeatable=False) for pid, one in command.programs.items()}
+    state = with_command(state, programs=others | {started.pid: program})
     if started.is_launcher or started.script in state.training_scripts:
         return _expect_training(state, started.pid)
     if state.has_run:

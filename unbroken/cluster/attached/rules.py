@@ -1,11 +1,12 @@
 """Decide what starts again when a part of an attached command ends. All functions are pure.
 
-Only a training is repeated. Its shell, its preparation and its evaluation have no snapshot, and
-fail as they would without us:
+A training is repeated, and so is a preparation that was killed. The shell and an evaluation have no
+snapshot, and fail as they would without us:
 
 | What has ended                                      | What follows                             |
 |-----------------------------------------------------|------------------------------------------|
 | a training program, by a failure                    | it starts again, and its parent waits    |
+| a preparation, by its first SIGKILL                 | the same, without what it has written    |
 | any other program                                   | its parent gets the exit code            |
 | a script, in its preparation or after its trainings | the launch ends with its exit code       |
 | the command, with an unfinished training            | the whole command starts again           |
@@ -142,11 +143,11 @@ def _program_exited(state: State, exited: ev.ProgramExited) -> Step:
 
     actions: list[Action] = []
     ending = _ending(exited.code, is_wanted=exited.is_wanted)
-    if exited.code == -signal.SIGKILL and not state.is_stopping:
+    is_killed = exited.code == -signal.SIGKILL and not state.is_stopping
+    if is_killed:
         actions.append(ev.Say(NOT_RESTARTED.format(script=program.script)))
-        if _is_preparation(command, pid) and not exited.is_wanted:
-            ending = Ending.KILLED_PREPARATION
-            state = with_command(state, has_killed_preparation=True)
+    if is_killed and _is_preparation(command, pid) and not exited.is_wanted:
+        ending = Ending.KILLED_PREPARATION
     if program.phase is Phase.TRAINING and state.stops and not state.is_stopping:
         # The training has stopped on a signal that this launcher has not got.
         *others, (_, name) = state.stops.items()
@@ -159,7 +160,7 @@ def _program_exited(state: State, exited: ev.ProgramExited) -> Step:
         state = with_command(state, has_trained_alone=not exited.code)
     if exited.code and not command.held:
         actions.append(ev.ForgetError())
-    state, releasing = _release(state, pid, ending)
+    state, releasing = _release(state, pid, ending, has_failed=bool(exited.code))
     return state, actions + releasing
 
 
@@ -190,8 +191,11 @@ def _is_restarted(state: State, exited: ev.ProgramExited) -> bool:
         return code < 0 or has_lost_rank or is_training or exited.has_error
     living = (command.members[pid] for pid in command.living_members)
     is_helper = any(member.placeholder == program.parent for member in living)
-    if is_helper or program.phase is Phase.TOOL:  # the process that has started it will notice
+    if is_helper:  # the process that has started it will notice
         return False
+    if program.phase is Phase.TOOL:  # only once, because a lack of memory would kill it again
+        is_first_kill = code == -signal.SIGKILL and not program.codes
+        return is_first_kill and program.is_repeatable and _is_preparation(command, exited.pid)
     if code == Refused.exit_code:  # the restart policy then ends the whole command
         return exited.has_error
     is_killed = code == -signal.SIGKILL or has_lost_rank
@@ -212,21 +216,35 @@ def _is_preparation(command: Command, pid: int) -> bool:
     return is_early_tool and not command.living_members
 
 
+def _is_repeated_preparation(command: Command, pid: int) -> bool:
+    program = command.programs[pid]
+    return program.phase is Phase.TOOL and bool(program.codes) and pid not in command.with_members
+
+
 def _ending(code: int, *, is_wanted: bool = False) -> Ending:
     return Ending.BY_ITSELF if 0 <= code < 128 or is_wanted else Ending.INTERRUPTED
 
 
-def _release(state: State, pid: int, ending: Ending) -> Step:
+def _release(state: State, pid: int, ending: Ending, *, has_failed: bool = True) -> Step:
+    if has_failed and _is_repeated_preparation(state.command, pid):
+        ending = Ending.KILLED_PREPARATION
+    if ending is Ending.KILLED_PREPARATION:
+        state = with_command(state, has_killed_preparation=True)
     programs = dict(state.command.programs)
     is_trainer = programs.pop(pid).phase is not Phase.TOOL
     return with_command(state, programs=programs), [ev.ReleaseProgram(pid, ending, is_trainer)]
 
 
+def _interrupt(command: Command, pid: int) -> Action:
+    is_killed = _is_repeated_preparation(command, pid)
+    return ev.ReleaseProgram(pid, Ending.KILLED_PREPARATION if is_killed else Ending.INTERRUPTED)
+
+
 def _placeholder_died(state: State, pid: int) -> Step:
+    actions = [_interrupt(state.command, pid)]
     programs = dict(state.command.programs)
     program = programs.pop(pid)
     state = with_command(state, programs=programs)
-    actions: list[Action] = [ev.ReleaseProgram(pid, Ending.INTERRUPTED)]
     if program.phase is Phase.TRAINING:
         state = with_command(state, has_lost_training=True)
         if state.command.end is None and not state.is_stopping:
@@ -416,7 +434,7 @@ def _begin_round(state: State, began: ev.RoundBegan) -> Step:
     if is_holding and command.is_running and not began.is_remounted:
         return _continue_command(state)
     actions = _end_waiting(command) if is_holding else []
-    actions += [ev.ReleaseProgram(pid, Ending.INTERRUPTED) for pid in command.programs]
+    actions += [_interrupt(command, pid) for pid in command.programs]
     return replace(state, command=Command(round=Round.RUNNING)), [*actions, ev.StartCommand()]
 
 
@@ -442,7 +460,7 @@ def _continue_command(state: State) -> Step:
         if program.phase is Phase.TRAINING and state.command.with_members == [pid]:
             state = _await_unfinished(state)
         state = with_program(state, pid, hold=Hold.NONE)
-        actions.append(ev.RestartProgram(pid))
+        actions.append(ev.RestartProgram(pid, _is_repeated_preparation(command, pid)))
     return state, actions
 
 

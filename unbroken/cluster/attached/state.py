@@ -51,6 +51,8 @@ class Program(Struct, frozen=True, kw_only=True):
         codes: The exit codes with which it has failed so far.
         has_stepped: It has trained without a run, or in one of its own.
         has_ranks: It has started ranks itself.
+        is_repeatable: Its parent only waits for it, and passes no data through its standard
+            streams. No other program has started since.
     """
 
     script: str
@@ -60,6 +62,7 @@ class Program(Struct, frozen=True, kw_only=True):
     codes: tuple[int, ...] = ()
     has_stepped: bool = False
     has_ranks: bool = False
+    is_repeatable: bool = False
 
 
 class Member(Struct, frozen=True, kw_only=True):

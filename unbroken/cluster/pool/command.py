@@ -271,10 +271,11 @@ class CommandPool(WorkerPool):
         match action:
             case ev.StartCommand():
                 self._start_command()
-            case ev.RestartProgram(pid):
+            case ev.RestartProgram(pid, is_preparation):
                 self._service.restart(pid)
                 first = dict(whole_environment()) | self._envs[0]
-                self._placeholders.restart(pid, self._variables(self.assignment, 0), first)
+                ours = self._variables(self.assignment, 0)
+                self._placeholders.restart(pid, ours, first, is_preparation=is_preparation)
             case ev.ReleaseProgram(pid, ending, is_trainer):
                 if is_trainer:
                     self._background.training_ended(pid, self._command.pid)

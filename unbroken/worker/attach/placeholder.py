@@ -24,7 +24,7 @@ from typing import Any, NoReturn
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import adopt_orphans, die_with_parent
 from unbroken.core.launch.attachment import Attachment, attachment_in_force
-from unbroken.core.ports import environment
+from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker.attached_link import (
@@ -36,6 +36,7 @@ from unbroken.worker.attached_link import (
     own_placeholder,
 )
 from unbroken.worker.exits import uncatchable, write_error_file
+from unbroken.worker.job_files.killed_attempt import KILLED_ATTEMPT, begin_second_attempt
 from unbroken.worker.rank_errors import note_rank, tell_last_error
 
 _ENDING = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT}
@@ -57,9 +58,10 @@ def fork_program(attachment: Attachment, argv: list[str]) -> None:
     starting = Starting(
         [ascii(word)[1:-1] for word in argv],
         {name: value for name, value in os.environ.items() if f"{name}{value}".isprintable()},
+        is_in_background=signal.getsignal(signal.SIGINT) is signal.SIG_IGN,
     )
-    variables = ask(attachment.link, starting).variables
-    if variables is None:
+    order = ask(attachment.link, starting)
+    if order.variables is None:
         # A rank that the script has started gets no placeholder.
         if (rank := environment("RANK") or environment("LOCAL_RANK")).isdigit():
             note_rank(int(rank))
@@ -71,8 +73,9 @@ def fork_program(attachment: Attachment, argv: list[str]) -> None:
     position = _input_position()
     had_input = not _is_input_used_up()
     is_first = True
-    while variables is not None:
-        os.environ.update(variables)
+    began_s = unix_time(SystemClock())
+    while order.variables is not None:
+        os.environ.update(order.variables)
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
         on_child = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         child = os.fork()
@@ -82,12 +85,14 @@ def fork_program(attachment: Attachment, argv: list[str]) -> None:
             _become_program(placeholder, is_first=is_first)
             if not is_first and had_input and _is_input_used_up():
                 sys.stdin = io.TextIOWrapper(io.BufferedReader(_UsedUpInput(0, closefd=False)))
+            if order.is_preparation:
+                begin_second_attempt(began_s)
             return
         is_first = False
         code, is_wanted = _wait(child, attachment.supervisor)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        variables = ask(attachment.link, Exited(code, is_wanted)).variables
-        if variables is not None and position is not None:
+        order = ask(attachment.link, Exited(code, is_wanted))
+        if order.variables is not None and position is not None:
             os.lseek(0, position, os.SEEK_SET)
     _exit_like(code)
 
@@ -95,6 +100,7 @@ def fork_program(attachment: Attachment, argv: list[str]) -> None:
 def expect_training(*_: object, has_stepped: bool = False) -> None:
     """Make this a training program, which is restarted even if it is killed in its set-up."""
     global _is_expected_to_train
+    os.environb.pop(KILLED_ATTEMPT.encode(), None)
     attachment = attachment_in_force()
     is_news = has_stepped or (own_placeholder() and not _is_expected_to_train)
     if is_news and attachment is not None and not attachment.is_rank:

@@ -18,6 +18,7 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from unbroken.core.errors import Refused
@@ -28,6 +29,7 @@ from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.attached_link import Continuing, HandedOver, Overwriting, Repeating, Updating
 from unbroken.worker.job_files.background import BackgroundSaves
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.killed_attempt import KilledAttempt
 from unbroken.worker.job_files.known_files import open_for_writing
 from unbroken.worker.job_files.locks import Locks
 from unbroken.worker.job_files.logs import Length, Logs
@@ -90,6 +92,7 @@ class JobFiles:
         lists = os.path.join(os.path.dirname(process.shared or process.private), "held-locks")
         self.locks = Locks(lists, process.launch, process.private.name, record.call)
         self.temporary = TemporaryFiles(record)
+        self.killed_attempt = KilledAttempt(record)
         self.background = BackgroundSaves(record, lambda path: self.outputs.is_own(path))  # noqa: PLW0108
         self._load()
 
@@ -235,7 +238,8 @@ class JobFiles:
         record = self.record
         replays_inputs = record.inputs.is_restart and not record.section
         differs = bool(self.outputs.hidden or self.versions or self.undo.unavailable)
-        return differs or replays_inputs or self.is_replaying or record.process.is_standby
+        is_repeated = self.is_replaying or self.killed_attempt.is_guarded
+        return differs or replays_inputs or is_repeated or record.process.is_standby
 
     @property
     def _repeats_first_set_up(self) -> bool:
@@ -393,7 +397,10 @@ class JobFiles:
             if self.undo.has_earlier:  # the last start may have died in its repeated steps
                 Displaced(os.path.join(storage.kept_folder(directory), self._lost_name)).put_back()
             name = f"unfinished-{record.process.private.name}-{storage.rank}"
-            self.unfinished.undo(os.path.join(storage.kept_folder(directory), name))
+            store = os.path.join(storage.kept_folder(directory), name)
+            self.unfinished.undo(store)
+            set_aside = partial(self.unfinished.set_aside, store)
+            self.outputs.hidden -= self.killed_attempt.take_back(set_aside)
             if keeps:
                 self.background.rename_incomplete(directory)
         answer = record.process.ask(Repeating(number, record.process.private.name, keeps))

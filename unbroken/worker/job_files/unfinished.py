@@ -70,6 +70,7 @@ class UnfinishedWrites:
         self._interrupted: set[str] = set()
         self.in_new_folders: dict[str, set[str]] = {}
         self._displaced: Displaced | None = None
+        self._may_go_back = True
 
     def begin(self, path: str, new_folder: str = "", *, is_set_up: bool = True) -> bool:
         """List a file that is about to be created or emptied. Returns False if it is not listed.
@@ -247,6 +248,12 @@ class UnfinishedWrites:
             )
         listed.remove()
 
+    def set_aside(self, store: str, paths: list[str]) -> None:
+        """Move more files to the store. After this, none goes back, even if it is not remade."""
+        self._may_go_back = False
+        if paths:
+            self._displace(store).add(paths, paths)
+
     def _displace(self, store: str) -> Displaced:
         """Return the store for the unfinished files, and create it at the first call."""
         if self._displaced is None:
@@ -258,5 +265,5 @@ class UnfinishedWrites:
     def put_back(self) -> None:
         """Put back the unfinished files that were not made again. Call after the repeated code."""
         if self._displaced is not None and os.getpid() == self._pid:
-            self._displaced.put_back()
+            self._displaced.put_back(may_go_back=self._may_go_back)
             self._displaced = None

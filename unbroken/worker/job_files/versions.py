@@ -381,8 +381,11 @@ class Displaced:
         if kept is not None and (not kept.is_unique or starts_with(path, kept.copy)):
             remove(kept.copy)
 
-    def put_back(self) -> None:
-        """Remove the stand-ins, put back what has not been written again, and remove the store."""
+    def put_back(self, *, may_go_back: bool = True) -> None:
+        """Remove the stand-ins, put back what has not been written again, and remove the store.
+
+        Without `may_go_back`, every file counts as written again.
+        """
         for path in sorted(self._stand_ins.files, reverse=True):
             with contextlib.suppress(OSError):
                 if not os.path.islink(path) and path not in self._changed:
@@ -391,7 +394,7 @@ class Displaced:
                     os.unlink(path)
         for path in list(self._store.files):
             gone = (one for one in (path, *parents(path)) if not os.path.lexists(one))
-            is_removed = not self._changed.isdisjoint(gone)
+            is_removed = not (may_go_back and self._changed.isdisjoint(gone))
             self._end(path, is_replaced=is_removed or os.path.lexists(path))
         if os.path.lexists(self.folder) or self._store.files:
             self._store.remove()

@@ -149,6 +149,7 @@ class View(ExitStack):
         if not self._is_hooked or record.is_inside:
             return file
         path = self.path_of(file)
+        self.before_use(path)
         is_cache = files.outputs.is_cache(path)  # a dataset has written it in an earlier start
         facts = {
             Fact.CONTENT_LOST: path in files.undo.unavailable and job_caller() is not None,
@@ -184,6 +185,12 @@ class View(ExitStack):
         if guard.postponed:
             guard.before_read(self.path_of(file))
         return self.resolve(file, Operation.READ)
+
+    def before_use(self, file: Any, *, is_listed: bool = False) -> None:
+        """End a preparation's second attempt if it is about to use what the first has left."""
+        attempt = self._files.killed_attempt
+        if attempt.is_guarded:
+            self._record.call(attempt.before_use, self.path_of(file), is_listed=is_listed)
 
     def _action(self, operation: Operation, facts: dict[Fact, bool]) -> Action:
         return action_for(self._files.phase, operation, facts)
@@ -346,6 +353,7 @@ class View(ExitStack):
         """Return the names to leave out. Raises FileNotFoundError if the folder is hidden."""
         record = self._record
         folder = self.path_of("." if file is None else file)
+        self.before_use(folder, is_listed=True)
         is_hidden = bool(self._files.outputs.hidden) and record.call(self._is_hidden, folder)
         if is_hidden and self._action(Operation.LIST, {Fact.HIDDEN: True}) is Action.APPEAR_ABSENT:
             raise not_found(folder if file is None else file)

@@ -216,6 +216,8 @@ class Writes:
             None if the call is not recorded, and must be made as it is.
         """
         self._view.hold_standby(file)
+        if operation is not Operation.OVERWRITE:
+            self._view.before_use(file)
         caller = job_caller()
         if caller is None:
             return None

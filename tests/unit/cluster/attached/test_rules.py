@@ -20,6 +20,7 @@ SCRIPTS = [
     *(("trainer", second) for second in ("trainer", "launcher", "spawner", "pool")),
     ("launcher", "trainer"),
     ("tool", "trainer"),
+    ("preparation", "trainer"),
     ("trainer", "tool"),
     ("spare",),
 ]
@@ -37,7 +38,7 @@ def check(world, advance):
     """Return the number of ways in which the launch can end."""
     ends = list(explore(world, advance))
     for end, path in ends:
-        trainers = {program.pid for program in end.programs if program.kind != "tool"}
+        trainers = {program.pid for program in end.programs if program.trains}
         is_finished = end.finished == trainers
         assert end.status.code or is_finished or end.excuses, f"0 without the training: {path}"
         is_prepared = "preparation" not in end.excuses
@@ -116,6 +117,31 @@ def test_only_a_training_program_starts_again(program, has_trained, code, restar
     )
     state, _ = after(State(command=command), ev.ProgramExited(10, code))
     assert state.command.held == [10] * restarts
+
+
+@pytest.mark.parametrize(
+    ("code", "ending"),
+    [(0, ev.Ending.BY_ITSELF), *((code, ev.Ending.KILLED_PREPARATION) for code in (1, -9))],
+)
+def test_a_killed_preparation_gets_one_more_attempt(code, ending):
+    _, actions = after(
+        State(is_shell_script=True),
+        *(ev.RoundBegan(0), ev.CommandStarted(1)),
+        *(ev.ProgramStarted(10, "prepare.py", is_repeatable=True), ev.ProgramExited(10, -9)),
+        *(ev.RoundEnded(), ev.RoundBegan(1), ev.ProgramExited(10, code)),
+    )
+    assert ev.RestartProgram(10, is_preparation=True) in actions
+    assert actions[-1] == ev.ReleaseProgram(10, ending)
+
+
+def test_a_driver_whose_child_has_started_is_no_preparation_to_repeat():
+    state, _ = after(
+        State(is_shell_script=True),
+        *(ev.RoundBegan(0), ev.CommandStarted(1)),
+        ev.ProgramStarted(10, "sweep.py", is_repeatable=True),
+        *(ev.ProgramStarted(20, "train.py", parent=10), ev.ProgramExited(10, -9)),
+    )
+    assert not state.command.held
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,124 @@
+"""Let a preparation that was killed run again as if for the first time.
+
+In `python prepare.py && python train.py`, the first program may write `train.bin` and `val.bin`
+unless `train.bin` exists. If it is killed in between, a second attempt would skip the work. So that
+attempt begins by setting aside all files that the killed one has created.
+
+The record does not list what native code or a pool's workers have written. Such a *leftover* does
+no harm if it is only overwritten. If the second attempt looks at one, or starts another program
+that could, it is killed too. The launcher then lets no training begin (`preparations.py`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import signal
+import stat
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from unbroken.core.log import logger
+from unbroken.core.ports import SystemClock, unix_time
+from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.versions import CLOCK_SKEW_S, below, status_of
+from unbroken.worker.record.callers import is_importing_library, job_caller
+from unbroken.worker.record.entries import Output, Removed, Started
+from unbroken.worker.record.launch_record import LaunchRecord
+
+KILLED_ATTEMPT = "UNBROKEN_KILLED_ATTEMPT"
+"""The pid of the second attempt, and the times at which the killed one began and ended.
+
+`expect_training` removes it.
+"""
+
+_STARTS_A_PROGRAM = ("subprocess.Popen", "os.system", "os.exec")
+
+
+def begin_second_attempt(began_s: float) -> None:
+    """Tell this process and its children of the killed attempt, which began at this time."""
+    clock = SystemClock()
+    clock.sleep(CLOCK_SKEW_S)  # a file server's clock may be ahead
+    os.environ[KILLED_ATTEMPT] = f"{os.getpid()} {began_s} {unix_time(clock)}"
+    clock.sleep(CLOCK_SKEW_S)  # or behind
+
+
+def end_second_attempt(reason: str) -> None:
+    """End the second attempt as the first one has ended. Any other process just goes on."""
+    if attempt := os.environb.get(KILLED_ATTEMPT.encode()):
+        logger.warning(f"the killed preparation cannot be repeated safely, because {reason}")
+        os.kill(int(attempt.split()[0]), signal.SIGKILL)
+
+
+class KilledAttempt:
+    """What the killed attempt of this program has left. It does nothing in any other program."""
+
+    def __init__(self, record: LaunchRecord) -> None:
+        self._record = record
+        attempt = os.environb.get(KILLED_ATTEMPT.encode(), b"0 0 0")
+        self._pid, self._began_s, self._ended_s = map(float, attempt.split())
+        if self.is_guarded:
+            sys.addaudithook(self._audit)
+
+    @property
+    def is_guarded(self) -> bool:
+        """False for a program that turns out to train, whose set-up has rules of its own."""
+        is_attempt = bool(self._pid) and KILLED_ATTEMPT.encode() in os.environb
+        return is_attempt and not self._record.history.last_section
+
+    def take_back(self, set_aside: Callable[[list[str]], None]) -> set[str]:
+        """Clear away what the killed attempt has created, and return those paths."""
+        if not self.is_guarded or self._pid != os.getpid():
+            return set()
+        entries = list(
+            itertools.dropwhile(  # the script may have run the same program before
+                lambda one: not (isinstance(one, Started) and one.time_s >= self._began_s),
+                (line.entry for line in self._record.history.lines),
+            )
+        )
+        created = {one.path for one in entries if isinstance(one, Output) and not one.existed}
+        folders = sorted(
+            (path for path in created if os.path.isdir(path) and not os.path.islink(path)),
+            reverse=True,
+        )
+        # Its new files may be all that is left of an input that it has moved or removed.
+        removed = {one.path for one in entries if isinstance(one, Removed)} - created
+        unknown = (path for folder in folders for path in below(folder) if path not in created)
+        if path := min(removed, default=""):
+            end_second_attempt(f"it has moved or removed {path}")
+        elif path := next(unknown, ""):
+            end_second_attempt(f"it may have left {path} unfinished")
+        else:
+            set_aside(sorted(filter(os.path.lexists, created.difference(folders))))
+            for folder in folders:
+                with contextlib.suppress(OSError):
+                    os.rmdir(folder)
+        return created
+
+    def before_use(self, path: str, *, is_listed: bool = False) -> None:
+        """Call through `LaunchRecord.call` before the job stats, reads, lists or extends a path."""
+        if not _is_programs_call():
+            return
+        names = os.listdir(path) if is_listed and os.path.isdir(path) else []
+        for one in filter(self._is_leftover, [path, *(os.path.join(path, x) for x in names)]):
+            end_second_attempt(f"it looks at {one}, which it may have left unfinished")
+
+    def _is_leftover(self, path: str) -> bool:
+        status = status_of(os.path.realpath(path)) if path else None
+        if status is None or not self._began_s <= status.st_ctime <= self._ended_s:
+            return False
+        if stat.S_ISDIR(status.st_mode):  # anyone may have changed /tmp or the working directory
+            return not (status.st_mode & stat.S_ISVTX or path in parents(os.getcwd() + os.sep))
+        return stat.S_ISREG(status.st_mode) and not is_of_kind(path, Kind.LOCK, Kind.DESCRIPTION)
+
+    def _audit(self, event: str, args: tuple[Any, ...]) -> None:
+        if event == "sqlite3.connect" and self.is_guarded:
+            self._record.call(self.before_use, os.path.abspath(os.fsdecode(args[0])))
+        elif event in _STARTS_A_PROGRAM and self.is_guarded and _is_programs_call():
+            end_second_attempt("it starts another program, whose files are not known")
+
+
+def _is_programs_call() -> bool:
+    return job_caller() is not None and not is_importing_library()
