@@ -134,12 +134,12 @@ def judge(plain, got, rules):
     findings += [(wrong, text) for text in messages if "is installed, but unbroken needs" in text]
     if got.code is None:
         findings.append((Verdict.FAILED, "it hangs"))
-    elif got.code == plain.code:
+    elif got.code == plain.code and not (got.code and _has_skipped_run(got, messages)):
         differences = list(_differences(plain, got, rules))
         findings += [(verdict or wrong, why) for verdict, why in differences]
         is_right = all(verdict for verdict, _ in differences)
         findings += [(wrong, why) for why in _wrong_grades(got, messages, is_right=is_right)]
-    elif messages and got.was_interrupted and _is_stop(got.code, messages):
+    elif messages and got.was_interrupted and _is_stop(got, messages):
         findings.append((Verdict.STOPPED, " | ".join(messages[-3:])))
     else:
         findings.append((wrong, f"exit code {got.code}: {' | '.join(messages[-2:])}"))
@@ -157,9 +157,14 @@ def _wrong_grades(got, messages, *, is_right):
         yield "a wrong result is called verified"
 
 
-def _is_stop(code, messages):
-    """A killed preparation fails as it would without us, and the message gives the remedy."""
-    return code == REFUSED or any("before its training began" in text for text in messages)
+def _is_stop(got, messages):
+    """A script that fails by itself keeps its exit code, and the message gives the remedy."""
+    is_unprepared = any("before its training began" in text for text in messages)
+    return got.code == REFUSED or is_unprepared or (got.code and _has_skipped_run(got, messages))
+
+
+def _has_skipped_run(got, messages):
+    return got.was_interrupted and any("was not opened" in text for text in messages)
 
 
 def _is_ours(path):

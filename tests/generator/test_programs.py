@@ -160,6 +160,30 @@ def test_a_launcher_that_ends_its_ranks_outside_the_loop_asks_for_no_stop(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "names",
+    ["starts_its_second_rank", "starts_its_second_rank,shell_script", "process_ranks"],
+)
+def test_a_rank_that_is_killed_before_the_rendezvous_restarts_its_job(runner, names):
+    result = runner.check(Program(complete([*names.split(","), "kill"]), 32188))
+    assert_unharmed(result)
+    assert result.struck == ["kill@setup:1/1:rank1"]
+
+
+@pytest.mark.long
+def test_a_script_that_skips_its_unfinished_training_and_fails_gets_the_remedy(runner):
+    names = ["shell_script", "requeue_after_kill", "shell_skips_existing", "script_fails"]
+    result = runner.check(Program(complete(names), 32150))
+    assert result.verdict.value == "stopped with a remedy" and "remove that check" in str(result)
+
+
+@pytest.mark.long
+def test_a_killed_preparation_needs_no_person(runner):
+    result = runner.check(Program(complete(["shell_script", "kill", "preparation"]), 32097))
+    assert result.verdict.value == "equal" and result.struck[0].startswith("kill@write")
+
+
+@pytest.mark.long
 def test_a_loop_that_steps_in_hooks_is_started_again_after_a_kill_in_its_set_up(runner):
     result = runner.check(Program(complete(["steps_in_backward", "kill", "shell_script"]), 1))
     assert result.verdict.value == "equal" and result.struck[0].startswith("kill@setup")

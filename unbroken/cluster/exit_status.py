@@ -41,7 +41,7 @@ class EndFacts(Struct, frozen=True, kw_only=True):
         has_run: The attached command has begun a training.
         inner: How the last launcher inside that command has ended, or None if it has died.
         awaited: The folder of an unfinished run that a restart has not opened again.
-        left_out: Why a command that has ended with 0 has not done its work.
+        left_out: Why a command that has ended by itself has not done its work.
         over_budget: What to say if the job has stopped because its budget is spent.
     """
 
@@ -77,6 +77,8 @@ def exit_status(facts: EndFacts) -> ExitStatus:
     if facts.awaited and (script_code or (verdict.is_delegated and stop is None)):
         reason = f"the run in {facts.awaited} was not reopened. {NOT_REOPENED}"
         return ExitStatus(script_code or Refused.exit_code, reason)
+    if 0 < script_code < 128 and facts.left_out:  # it may have failed for lack of that training
+        return ExitStatus(script_code, f"{ended}, and {facts.left_out}")
     if script_code and not facts.has_run:
         return ExitStatus(script_code, f"{ended} before its training began. {NOT_PREPARED}")
     if script_code:

@@ -259,7 +259,8 @@ class Node:
         status = exit_status(self._end_facts("")) if has_ended and job is not None else None
         is_finished = status is not None and not status.code
         left_out = ""
-        if is_finished and trial_in_force() is None and not self._is_spare:
+        has_own_code = status is not None and (is_finished or bool(self._verdict.script_code))
+        if has_own_code and trial_in_force() is None and not self._is_spare:
             has_opened = self._around.monitor.directory is not None or any(
                 inner.directory is not None or inner.is_spare or inner.end_signal
                 for inner in self._inner_outcomes()

@@ -41,6 +41,17 @@ class Starting(_Request, frozen=True):
     is_in_background: bool = False
 
 
+class RankBegan(_Request, frozen=True):
+    """A process that a script has started is one of its ranks.
+
+    `rank` is the local one, if that is known, and `script` has no folder.
+    """
+
+    rank: int
+    script: str
+    parent: int = field(default_factory=os.getppid)
+
+
 class Exited(_Request, frozen=True):
     """A placeholder's program has ended. The answer may take as long as an outage.
 
@@ -198,7 +209,7 @@ AboutFiles = (
     | Updating
     | Overwriting
 )
-Request = Exited | MayTrain | Waiting | Disowning | AboutTraining | AboutFiles
+Request = RankBegan | Exited | MayTrain | Waiting | Disowning | AboutTraining | AboutFiles
 
 
 class Answer(Struct, kw_only=True):

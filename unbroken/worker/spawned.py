@@ -28,12 +28,13 @@ from types import FrameType
 from typing import Any, cast
 
 from unbroken.core.host.os import HANG_EXIT_CODE
-from unbroken.core.launch.attachment import ATTACHMENT, path_with_bootstrap
+from unbroken.core.launch.attachment import ATTACHMENT, attachment_in_force, path_with_bootstrap
 from unbroken.core.ports import environment, stop_signals, temporary_environment
 from unbroken.core.restarts.failures import FINAL_EXIT_CODES
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker import recording
+from unbroken.worker.attached_link import RankBegan, ask
 from unbroken.worker.exits import report_error, report_exit, uncatchable
 from unbroken.worker.link import RankExited, tell
 from unbroken.worker.rank_errors import group_rank, note_rank, tell_last_error
@@ -166,6 +167,8 @@ class _Child:
             if self.may_become_rank:
                 self.may_become_rank = False
                 self._begin_record(rank)
+                if (attachment := attachment_in_force()) and not attachment.is_rank:
+                    ask(attachment.link, RankBegan(rank, os.path.basename(sys.argv[0])))
 
         def put(name: Any, value: Any) -> None:
             putenv(name, value)

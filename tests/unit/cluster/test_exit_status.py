@@ -42,3 +42,10 @@ def test_the_exit_code_follows_from_the_facts(facts, code, end_signal):
     )
     status = exit_status(EndFacts(**{"leader": DONE, "verdict": verdict} | facts))
     assert (status.code, status.end_signal) == (code, end_signal)
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_script_that_fails_after_it_has_skipped_a_training_is_told_so(has_run):
+    verdict, skipped = Verdict(script_code=1), "the run in x was not opened"
+    status = exit_status(EndFacts(leader=DONE, verdict=verdict, has_run=has_run, left_out=skipped))
+    assert status == ExitStatus(1, f"the command ended with exit code 1, and {skipped}")

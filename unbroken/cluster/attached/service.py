@@ -164,7 +164,7 @@ class AttachedCommand:
                     self._say(f"WARNING: {loss}")
 
     def left_out(self, *, has_trained: bool, has_opened: bool) -> str:
-        """Return why a command that has ended with 0 has not done its work (I25), or "".
+        """Return why a command that has ended by itself has not done its work (I25), or "".
 
         Args:
             has_trained: A training has ended under the numbering of this launcher.

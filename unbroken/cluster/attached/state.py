@@ -21,8 +21,9 @@ from unbroken.worker.link import Ended, Opened
 
 NOT_REOPENED = (
     "The program has ended before its training loop, so the training is unfinished. If it refuses "
-    "its own earlier output, add its option to resume or to overwrite, and start the command "
-    "again. The run continues from its last snapshot."
+    "its own earlier output, add its option to resume or to overwrite. If a script skips it "
+    "because that output exists, remove that check. Then start the command again. The run "
+    "continues from its last snapshot."
 )
 
 

@@ -21,6 +21,7 @@ from unbroken.cluster.attached import events as ev
 from unbroken.cluster.attached.service import SCRATCH_PREFIX, AttachedCommand
 from unbroken.cluster.attached.state import Command, Round, Stage, Stop
 from unbroken.cluster.pool.background import Background
+from unbroken.cluster.pool.early_ranks import EarlyRanks
 from unbroken.cluster.pool.leftovers import GONE_WITHIN_S, end_strays, wait_for_exits
 from unbroken.cluster.pool.links import RankEnd
 from unbroken.cluster.pool.member_exits import MemberExits
@@ -37,6 +38,7 @@ from unbroken.core.host.os import (
     wait_any,
 )
 from unbroken.core.ports import Clock, whole_environment
+from unbroken.worker.attached_link import Answer, RankBegan, Request
 from unbroken.worker.last_words import OUTPUT_SUFFIX
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
@@ -59,7 +61,8 @@ class CommandPool(WorkerPool):
         super().__init__(setup, clock, say)
         self._service = service
         self._placeholders = Placeholders(self.links, service)
-        self.links.answer_attached = self._placeholders.answer
+        self._early_ranks = EarlyRanks(clock)
+        self.links.answer_attached = self._answer
         self._mark = f"{LAUNCH_FILE}={self.links.path}"
         self._background = Background(self._mark)
         self._idle_since_s: float | None = None
@@ -168,11 +171,18 @@ class CommandPool(WorkerPool):
 
     # Events
 
+    def _answer(self, pid: int, request: Request) -> Answer:
+        if isinstance(request, RankBegan):
+            self._early_ranks.add(pid, request)
+            return Answer()
+        return self._placeholders.answer(pid, request)
+
     def _observe(self) -> None:
         # A script's exit is judged by how its programs have ended. So read its exit code first,
         # but tell the state machine last.
         code = self.processes[0].exit_code()
         self._observe_members()
+        self._observe_early_ranks()
         self._observe_placeholders()
         for pid, exited in self._placeholders.waiting().items():
             has_error = os.path.isfile(self._error_file)
@@ -233,6 +243,18 @@ class CommandPool(WorkerPool):
         first = [end for end in lost if end.code not in (-signal.SIGTERM, 128 + signal.SIGTERM)]
         for end in sorted(first or lost, key=lambda end: end.code >= 0):
             links.note_exit(end)
+
+    def _observe_early_ranks(self) -> None:
+        """Kill a program whose ranks wait for a killed one. It then restarts as after any kill."""
+        state = self.links.state
+        for lost in self._early_ranks.awaited(state.command.members):
+            if state.is_stopping or state.pause:
+                return
+            self.links.note_exit(RankEnd(lost.pid, lost.began.rank, code=lost.code))
+            if placeholder := lost.began.placeholder:
+                self.leftovers.add(end_strays(self._mark, (), self._clock, below=placeholder))
+            else:
+                self._apply(ev.TimedOut(lost.code))
 
     def _observe_placeholders(self) -> None:
         for pid in self._command.programs:

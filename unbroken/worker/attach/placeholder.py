@@ -31,6 +31,7 @@ from unbroken.worker.attached_link import (
     PLACEHOLDER,
     Exited,
     MayTrain,
+    RankBegan,
     Starting,
     ask,
     own_placeholder,
@@ -65,6 +66,9 @@ def fork_program(attachment: Attachment, argv: list[str]) -> None:
         # A rank that the script has started gets no placeholder.
         if (rank := environment("RANK") or environment("LOCAL_RANK")).isdigit():
             note_rank(int(rank))
+            local = environment("LOCAL_RANK")
+            script = os.path.basename(starting.argv[0])
+            ask(attachment.link, RankBegan(int(local if local.isdigit() else rank), script))
             atexit.register(_report_error, os.getpid(), tell_last_error)
         return
     placeholder = os.getpid()

@@ -1,0 +1,79 @@
+"""Notice a rank that is killed before it has met its peers.
+
+A script starts rank 1 with `subprocess.Popen`, and goes on as rank 0. If rank 1 is killed during
+its imports, no collective fails, and rank 0 waits at the rendezvous for half an hour.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import psutil
+
+from unbroken.cluster.pool.member_exits import MemberExits
+from unbroken.core.host.os import exiting_code, is_alive, reaped_code
+from unbroken.core.ports import Clock
+from unbroken.worker.attached_link import RankBegan
+
+NOTICED_WITHIN_S = 5.0
+"""A parent that watches its ranks, or that has killed one on purpose, ends the others in time."""
+
+
+class LostRank(NamedTuple):
+    """A rank that a signal has ended, and the `peers` that were alive then."""
+
+    pid: int
+    began: RankBegan
+    code: int
+    at_s: float
+    peers: list[int]
+
+
+class EarlyRanks:
+    """Watches the ranks that a script has started, until they train. Any thread may call `add`."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._ranks: dict[int, RankBegan] = {}
+        self._ended: set[int] = set()
+        self._exits = MemberExits()
+        self._lost: list[LostRank] = []
+
+    def add(self, pid: int, began: RankBegan) -> None:
+        self._ranks[pid] = began
+        self._ended.discard(pid)
+        self._exits.watch(pid)
+
+    def awaited(self, members: Collection[int]) -> list[LostRank]:
+        """Return, once, the killed ranks whose peers still wait. `members` have begun to train."""
+        self._ended |= self._exits.collect(
+            lambda: self._ranks.keys() - members - self._ended, self._note_exits
+        )
+        due_s = self._clock.monotonic() - NOTICED_WITHIN_S
+        due = [one for one in self._lost if one.at_s <= due_s]
+        del self._lost[: len(due)]
+        return [one for one in due if any(map(is_alive, one.peers))]
+
+    def _note_exits(self, pidfds: Mapping[int, int]) -> None:
+        for pid, fd in pidfds.items():
+            if (code := exiting_code(pid) or reaped_code(fd) or 0) < 0:
+                began = self._ranks[pid]
+                peers = list(filter(is_alive, self._peers(began)))
+                self._lost.append(LostRank(pid, began, code, self._clock.monotonic(), peers))
+
+    def _peers(self, began: RankBegan) -> list[int]:
+        """A rank's helper inherits RANK, but has none: a script may kill that one on purpose."""
+        if began.parent in self._ranks:
+            return []
+        group = {
+            pid: one.rank
+            for pid, one in self._ranks.copy().items()
+            if (one.parent, one.script) == (began.parent, began.script)
+        }
+        with contextlib.suppress(psutil.Error):
+            is_same_script = began.script in " ".join(psutil.Process(began.parent).cmdline())
+            if is_same_script and 0 not in group.values():  # the parent is the first rank
+                return [*group, began.parent]
+        return [*group]
