@@ -101,6 +101,7 @@ def test_I29_nor_does_one_whose_program_spawns_its_trainings(runner):
         "shell_script,relaunch,rmtree,shell_mkdir_cp",
         "shell_script,kill,snapshot_every_3,to_file",
         "kill,rmtree,links_in_folder",
+        "kill,sqlite,clears_table,saves_through_tempfile",
         "lightning,kill,system_rm",
         "background,kill,starts_server,large_checkpoints",
         "shell_script,kill,script_fails,preparation",
@@ -175,6 +176,20 @@ def test_a_script_that_skips_its_unfinished_training_and_fails_gets_the_remedy(r
     names = ["shell_script", "requeue_after_kill", "shell_skips_existing", "script_fails"]
     result = runner.check(Program(complete(names), 32150))
     assert result.verdict.value == "stopped with a remedy" and "remove that check" in str(result)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("names", ["numbered_folder,nproc_1", "refuses_folder,shell_script"])
+def test_a_launch_after_a_stop_in_the_first_set_up_keeps_its_folder(runner, names):
+    result = runner.check(Program(complete([*names.split(","), "relaunch"]), 32135))
+    assert result.verdict.value == "equal" and result.struck == ["stop@setup:1/1"]
+
+
+@pytest.mark.long
+def test_a_childs_repeated_write_does_not_replace_its_later_one(runner):
+    names = ["kill", "saves_each_epoch", "child_copies", "child_copies_first"]
+    result = runner.check(Program(complete(names), 7008))
+    assert result.verdict.value == "equal" and result.struck[0].startswith("kill@after")
 
 
 @pytest.mark.long

@@ -20,6 +20,7 @@ import unbroken
 from tests.rigs.spec_reader import Broken, Folder
 from tests.tiers import all_areas
 from unbroken.cli.app import app
+from unbroken.cluster.attached.stopped_set_up import StoppedSetUp
 from unbroken.cluster.flags.command import parser
 from unbroken.core import errors
 from unbroken.core.journal import records
@@ -351,7 +352,7 @@ def test_the_launch_record_of_the_page_has_exactly_the_fields_of_the_code() -> N
     named = {
         words(name)[0]: tuple(words(fields)) for name, fields, _ in rows(section) if words(name)
     }
-    notes = (RunNote, LaunchSettings, PreparationNote)
+    notes = (RunNote, LaunchSettings, PreparationNote, StoppedSetUp)
     files = (FileState, Tally, Length, SavedFiles, Kept)
     assert named == {
         kind.__name__: kind.__struct_encode_fields__ for kind in (*get_args(Entry), *notes, *files)

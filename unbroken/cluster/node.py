@@ -267,7 +267,12 @@ class Node:
             )
             has_trained = bool(self._links.state.runs.num_trained)
             left_out = self._attached.left_out(has_trained=has_trained, has_opened=has_opened)
-        self._attached.close(is_finished=is_finished and not left_out)
+        is_alone = self._command.config.max_nodes == 1 and self._links.copy is None
+        is_stopped = is_alone and self._launcher.end_signal is not None
+        self._attached.close(
+            is_finished=is_finished and not left_out,
+            is_stopped_in_set_up=is_stopped and not self._links.state.has_stepped,
+        )
         return left_out
 
     def _end_facts(self, left_out: str) -> EndFacts:
@@ -338,6 +343,7 @@ def _attached_command(
     if trial_in_force() is None:
         has_one_node = command.config.max_nodes == 1 and not command.has_rendezvous
         attached.refuse_second_launch(has_one_node=command.attachment.is_rank and has_one_node)
+        attached.continue_stopped_set_up()
     links.answer_attached = attached.answer
     return attached
 

@@ -191,14 +191,13 @@ EDITED_SCRIPT = Declaration(
     registered_in="worker/recording",
 )
 
-KILLED_ATTEMPT = Declaration(
+UNSEEN_CHANGES = Declaration(
     Feature.RECORD,
-    "sys.addaudithook",
-    "After a preparation was killed, keep its second attempt from starting other programs, and "
-    "from opening a half-made database.",
+    "subprocess.Popen.__init__ os.system sqlite3.{connect,dbapi2.connect}",
+    "Tell what repeated code changes through other programs or SQLite from what other jobs "
+    "change. A first start has none of these.",
     ALWAYS,
-    is_permanent=True,
-    registered_in="worker/job_files/killed_attempt",
+    is_optional=True,
 )
 
 SHELL_FOLDERS = Declaration(

@@ -163,9 +163,16 @@ class Clearing(_Request, frozen=True):
 
 
 class Updating(_Request, frozen=True):
-    """Repeated code is about to touch a file, or to open it for a change that keeps its bytes."""
+    """Repeated code is about to touch a file, or to open it for a change that keeps its bytes.
+
+    Attributes:
+        is_own: A child process is about to replace it instead, so it is the job's.
+        table: It is a database, and the code deletes from this table.
+    """
 
     path: str
+    is_own: bool = False
+    table: str = ""
 
 
 class Overwriting(_Request, frozen=True):

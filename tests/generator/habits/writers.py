@@ -213,6 +213,26 @@ habit(
 )
 habit(
     "writes",
+    "child_copies_first",
+    40,
+    needs="child_copies",
+    setup='os.system(f"echo untrained > backup-{seed}.pt")',
+)
+habit(
+    "writes",
+    "saves_through_tempfile",
+    8,
+    "Ignite",
+    imports="import tempfile",
+    epoch="""
+    with tempfile.NamedTemporaryFile("w", delete=False, dir=out) as file:
+        file.write(weights(model))
+    mark("save")
+    os.replace(file.name, f"{out}/newest.txt")
+    """,
+)
+habit(
+    "writes",
     "rotates_by_name",
     30,
     "semseg",

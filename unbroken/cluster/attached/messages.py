@@ -86,7 +86,7 @@ def take_message(state: State, said: Said) -> State:
         case attached_link.MayTrain(has_stepped=has_stepped, placeholder=pid):
             state = _expect_training(state, pid)
             if has_stepped:
-                state = with_program(state, pid, has_stepped=True)
+                state = replace(with_program(state, pid, has_stepped=True), has_stepped=True)
             return replace(state, trains_itself=True) if has_stepped and not pid else state
         case attached_link.Training(begins=True, placeholder=pid) if pid in state.command.programs:
             scripts = state.training_scripts | {state.command.programs[pid].script}

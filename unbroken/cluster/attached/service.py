@@ -28,7 +28,7 @@ from pathlib import Path
 
 from msgspec import structs
 
-from unbroken.cluster.attached import second_launch
+from unbroken.cluster.attached import second_launch, stopped_set_up
 from unbroken.cluster.attached.events import Ending
 from unbroken.cluster.attached.state import NOT_REOPENED
 from unbroken.core.errors import Refused
@@ -94,10 +94,11 @@ class AttachedCommand:
         self._say = say
         self._launched_s = unix_time(clock)
         self._inherited = open_for_writing([os.getpid()])
-        self._runs = Runs(attachment, Path(scratch, "record"))
+        self._records = Path(scratch, "record")
+        self._runs = Runs(attachment, self._records)
         self._allowed = permissions_in_force()
         today = date.fromtimestamp(self._launched_s)
-        is_automatic = is_requeued() or bool(launch_of_job())
+        is_automatic = self._is_automatic = is_requeued() or bool(launch_of_job())
         self._numbering = Numbering(
             argv, self._runs, self._allowed, requeued_on=today if is_automatic else None
         )
@@ -127,6 +128,11 @@ class AttachedCommand:
         second_launch.refuse_on_other_hosts(map(self._runs.directory_of, alone), self._clock)
         if has_one_node:
             self._launch_lock.take()
+
+    def continue_stopped_set_up(self) -> None:
+        """Call before the command starts. A scheduler's relaunch finds the record by itself."""
+        if not self._is_automatic:
+            stopped_set_up.take_record(self._directory, self._records)
 
     def restart(self, placeholder: int) -> None:
         """Note that a program starts again. It never waits, although a file server may hang."""
@@ -187,13 +193,15 @@ class AttachedCommand:
         first = next(directory for directory in runs if not run_is_finished(directory))
         return "" if run_is_finished(first) is None else first
 
-    def close(self, *, is_finished: bool) -> None:
+    def close(self, *, is_finished: bool, is_stopped_in_set_up: bool = False) -> None:
         """Put the job's files in order, and free the folder. Call after the last process."""
         with self._launch_lock, self._keeping.guard(), contextlib.suppress(OSError):
             if not self._mutex.acquire(timeout=CLOSE_TIMEOUT_S):
                 return
             if is_finished:
                 self._preparations.forget_all()
+            if is_stopped_in_set_up and not self._runs.notes():
+                stopped_set_up.leave_record(self._directory, self._records)
             for backup in self._inputs.values():
                 backup.remove()
             if "_keeper" in vars(self):
@@ -322,7 +330,7 @@ class AttachedCommand:
             case messages.Clearing() if self._runs.notes():
                 self._keeper.remove_new(request.path)
             case messages.Updating() if self._runs.notes():
-                self._keeper.before_update(request.path)
+                self._keeper.before_update(request.path, is_own=request.is_own, table=request.table)
             case messages.Disowning():
                 self._skipped.add(os.path.realpath(request.path))
             case messages.Overwriting():

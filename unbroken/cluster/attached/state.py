@@ -243,6 +243,7 @@ class State(Struct, frozen=True, kw_only=True):
         training_scripts: The scripts that have begun a training.
         trains_itself: The command has trained or launched in its own process, in any start.
         has_ranks: The command or one of its programs has started ranks itself.
+        has_stepped: A program has trained without a run, or in one of its own.
     """
 
     is_shell_script: bool = False
@@ -257,6 +258,7 @@ class State(Struct, frozen=True, kw_only=True):
     training_scripts: frozenset[str] = frozenset()
     trains_itself: bool = False
     has_ranks: bool = False
+    has_stepped: bool = False
 
     @property
     def is_stopping(self) -> bool:

@@ -53,6 +53,7 @@ In a worker:
     repeats          lets repeated code remove or create a path once more
     recreated        removes again what a repeated set-up has written, and a step had removed
     unfinished       takes back a write that a failure has interrupted
+    unseen           what repeated code changes through a child process or SQLite
     killed_attempt   lets a preparation that was killed run again
     background       saves that outlive their step
     temporary        repeats the names from `tempfile`, and keeps what the training writes there

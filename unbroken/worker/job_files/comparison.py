@@ -45,6 +45,7 @@ class Comparison:
         open_files: The files that the job's processes are writing.
         seekable: The open files whose writer can be told to continue at the end.
         updated: The results that the job's Python code has opened for an update in place.
+        emptied: The path and the name of each database table from which that code has deleted.
         put_back: The files that have their old version again.
         joined: The logs that have their old rows in front again.
         set_aside: For each of the job's paths, where its other version is.
@@ -61,6 +62,7 @@ class Comparison:
     open_files: Collection[str] = ()
     seekable: Collection[str] = ()
     updated: Collection[str] = ()
+    emptied: Collection[tuple[str, str]] = ()
     put_back: list[str] = field(default_factory=list)
     joined: list[str] = field(default_factory=list)
     set_aside: dict[str, str] = field(default_factory=dict)
@@ -102,7 +104,8 @@ class Comparison:
         may_be_emptied = (
             is_open and self.is_repeat and self.is_same_code and not self.is_job_running
         )
-        if may_be_emptied and refill(kept.copy, kept.path):
+        tables = {table for path, table in self.emptied if path == kept.path}
+        if may_be_emptied and refill(kept.copy, kept.path, tables):
             self.put_back.append(kept.path)
             return
         with contextlib.suppress(OSError):

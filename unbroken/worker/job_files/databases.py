@@ -10,6 +10,7 @@ backup writes it under the locks that the connection respects.
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,22 +22,28 @@ _START = b"SQLite format 3\0"
 _WITHOUT_WAL = b"\1\1"
 """Bytes 18 and 19 of the header. With a write-ahead log, the file may lack the newest rows."""
 
+_NUM_COMMITS = slice(24, 28)
+"""A big-endian counter in the header. It only grows, unless the file is made anew."""
+
 MAX_BYTES = 64 << 20
 """The job waits while all rows are compared, so a larger database is only set aside."""
 
 
-def refill(old: str, path: str) -> bool:
+def refill(old: str, path: str, tables: Collection[str]) -> bool:
     """Copy the database `old` into that at `path`, if that has only lost whole tables.
 
+    They must be among the `tables` from which the job itself has deleted, unless the file is new.
     Returns False otherwise, and if either is no intact database or a transaction is in progress.
     """
     try:
         with open(old, "rb") as file:
-            header = file.read(20)
+            header = file.read(100)
+        with open(path, "rb") as file:
+            is_new = file.read(100)[_NUM_COMMITS] <= header[_NUM_COMMITS]
         is_small = max(map(os.path.getsize, (old, path))) <= MAX_BYTES
     except OSError:
         return False
-    if not (is_small and header.startswith(_START) and header.endswith(_WITHOUT_WAL)):
+    if not (is_small and header.startswith(_START) and header[18:20] == _WITHOUT_WAL):
         return False
     try:
         import sqlite3  # some builds of Python lack it
@@ -55,7 +62,7 @@ def refill(old: str, path: str) -> bool:
             # Keep the lock until the end, or the copy could erase a row that another job adds.
             target.executescript("pragma locking_mode = exclusive; begin exclusive; commit")
             is_intact = source.execute("pragma quick_check").fetchone() == ("ok",)
-            if not is_intact or not _is_emptied(target, source):
+            if not is_intact or not _is_emptied(target, source, None if is_new else tables):
                 return False
             source.backup(target, progress=refuse_to_wait)
     except sqlite3.Error:
@@ -63,15 +70,18 @@ def refill(old: str, path: str) -> bool:
     return True
 
 
-def _is_emptied(new: sqlite3.Connection, old: sqlite3.Connection) -> bool:
-    """Return True if each table is empty or as it was.
+def _is_emptied(
+    new: sqlite3.Connection, old: sqlite3.Connection, tables: Collection[str] | None
+) -> bool:
+    """Return True if each table is as it was, or is empty and among `tables`. None allows all.
 
-    Single rows may have been added or taken by another job, as from a queue of trials.
+    Other rows may have been added or taken by another job, as from a queue of trials.
     """
     for (table,) in new.execute("select name from sqlite_master where type = 'table'").fetchall():
         select = 'select * from "{}"'.format(table.replace('"', '""'))  # noqa: S608  (quoted)
         before = old.execute(select)  # it raises for a new table
         rows = new.execute(select).fetchall()
-        if rows and rows != before.fetchall() and not table.startswith("sqlite_"):
+        is_emptied = not rows and (tables is None or table in tables)
+        if not (is_emptied or table.startswith("sqlite_")) and rows != before.fetchall():
             return False
     return True

@@ -34,6 +34,7 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import ExitStack
+from types import FrameType
 from typing import Any, TypeVar
 
 from unbroken.core.host.os import memory_file
@@ -358,14 +359,19 @@ class FileHooks(ExitStack):
         first, flags = self._first_temporary(new), args[3]
         reopened = first != new and self._record.call(self.writes.temporary_file, first, flags)
         if not reopened:
+            if self._temporary_caller(new) is not None:
+                self._record.call(self._files.note_temporary, os.path.abspath(new))
             return descriptor, new
         os.close(descriptor)
         self._record.call(os.unlink, new)
         return reopened, first
 
+    def _temporary_caller(self, new: Any) -> FrameType | None:
+        is_recorded = type(new) is str and os.getpid() == self._record.pid
+        return job_caller(("tempfile.",)) if is_recorded else None
+
     def _first_temporary(self, new: Any) -> Any:
-        caller = job_caller(("tempfile.",))
-        if caller is None or type(new) is not str or os.getpid() != self._record.pid:
+        if (caller := self._temporary_caller(new)) is None:
             return new
         path = os.path.abspath(new)
         first = self._record.call(self._files.temporary.made, path, call_site(caller))

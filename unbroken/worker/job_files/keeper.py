@@ -127,6 +127,7 @@ class FileKeeper:
         """The files that were put back before `settle`, which reports them."""
         self._updated: set[str] = set()
         """The results that repeated code has opened for an update in place."""
+        self._emptied: set[tuple[str, str]] = set()
         self._training_outputs = {
             os.path.basename(folder): VersionStore(folder) for folder in self._folders("after-*")
         }
@@ -235,6 +236,7 @@ class FileKeeper:
         self._backup = None
         comparison.is_repeat &= self._is_full
         comparison.updated, self._updated = self._updated, set()
+        comparison.emptied, self._emptied = self._emptied, set()
         # First take back `restore_training_outputs`. If the backup lacks such a path, later code
         # had removed the file before the failure, so it is removed again.
         for path, shown in self._in_place.items():
@@ -274,13 +276,19 @@ class FileKeeper:
         if in_place and any(kept.is_linked for kept in versions):
             detach(path)
 
-    def before_update(self, path: str) -> None:
+    def before_update(self, path: str, *, is_own: bool = False, table: str = "") -> None:
         """Copy a result that repeated code is about to change in place, such as a mapped buffer.
 
-        The backup may have only a hard link, which would change with the file.
+        The backup may have only a hard link, which would change with the file. `Updating` describes
+        the arguments.
         """
-        kept = None if self._backup is None else self._backup.files.get(path)
-        if kept is None or not kept.is_result:
+        if self._backup is None or (kept := self._backup.files.get(path)) is None:
+            return
+        if table:
+            self._emptied.add((path, table))
+        if is_own:
+            kept = self._backup.files[path] = replace(kept, is_own=True, is_result=True)
+        if not kept.is_result:
             return
         if not kept.is_stream:  # other jobs may share a stream, so it is never rolled back
             self._updated.add(path)

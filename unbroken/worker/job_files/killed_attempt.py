@@ -16,9 +16,7 @@ import itertools
 import os
 import signal
 import stat
-import sys
 from collections.abc import Callable
-from typing import Any
 
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, unix_time
@@ -33,8 +31,6 @@ KILLED_ATTEMPT = "UNBROKEN_KILLED_ATTEMPT"
 
 `expect_training` removes it.
 """
-
-_STARTS_A_PROGRAM = ("subprocess.Popen", "os.system", "os.exec")
 
 
 def begin_second_attempt(began_s: float) -> None:
@@ -59,8 +55,6 @@ class KilledAttempt:
         self._record = record
         attempt = os.environb.get(KILLED_ATTEMPT.encode(), b"0 0 0")
         self._pid, self._began_s, self._ended_s = map(float, attempt.split())
-        if self.is_guarded:
-            sys.addaudithook(self._audit)
 
     @property
     def is_guarded(self) -> bool:
@@ -99,11 +93,16 @@ class KilledAttempt:
 
     def before_use(self, path: str, *, is_listed: bool = False) -> None:
         """Call through `LaunchRecord.call` before the job stats, reads, lists or extends a path."""
-        if not _is_programs_call():
+        if not (self.is_guarded and _is_programs_call()):
             return
         names = os.listdir(path) if is_listed and os.path.isdir(path) else []
         for one in filter(self._is_leftover, [path, *(os.path.join(path, x) for x in names)]):
             end_second_attempt(f"it looks at {one}, which it may have left unfinished")
+
+    def before_program(self) -> None:
+        """Call through `LaunchRecord.call` before the job starts another program."""
+        if self.is_guarded and _is_programs_call():
+            end_second_attempt("it starts another program, whose files are not known")
 
     def _is_leftover(self, path: str) -> bool:
         status = status_of(os.path.realpath(path)) if path else None
@@ -112,12 +111,6 @@ class KilledAttempt:
         if stat.S_ISDIR(status.st_mode):  # anyone may have changed /tmp or the working directory
             return not (status.st_mode & stat.S_ISVTX or path in parents(os.getcwd() + os.sep))
         return stat.S_ISREG(status.st_mode) and not is_of_kind(path, Kind.LOCK, Kind.DESCRIPTION)
-
-    def _audit(self, event: str, args: tuple[Any, ...]) -> None:
-        if event == "sqlite3.connect" and self.is_guarded:
-            self._record.call(self.before_use, os.path.abspath(os.fsdecode(args[0])))
-        elif event in _STARTS_A_PROGRAM and self.is_guarded and _is_programs_call():
-            end_second_attempt("it starts another program, whose files are not known")
 
 
 def _is_programs_call() -> bool:

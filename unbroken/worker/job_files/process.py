@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import re
+import tempfile
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -305,6 +306,12 @@ class JobFiles:
         if is_new_log or is_of_kind(path, Kind.TRACKER):
             return False
         return self.unfinished.begin(path, new[-1] if new else "")
+
+    def note_temporary(self, path: str) -> None:
+        """Have a restart remove a file from `tempfile`, unless a snapshot comes first."""
+        is_repeated = not self.record.storage.is_paused and self._unprotected_section is None
+        if is_repeated and os.path.dirname(path) != tempfile.gettempdir():
+            self.unfinished.note_temporary(path)
 
     def announce_overwrite(self, path: str, *, in_place: bool, had_old_version: bool) -> None:
         """Let the launcher keep a file that is about to be overwritten, once in each section.

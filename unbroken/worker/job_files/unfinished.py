@@ -38,6 +38,7 @@ from unbroken.worker.job_files.versions import (
     Displaced,
     VersionStore,
     below,
+    remove,
     remove_if_empty,
     status_of,
 )
@@ -68,6 +69,7 @@ class UnfinishedWrites:
         self._has_listed_there = False
         self._open: set[str] = set()
         self._interrupted: set[str] = set()
+        self._temporary: set[str] = set()
         self.in_new_folders: dict[str, set[str]] = {}
         self._displaced: Displaced | None = None
         self._may_go_back = True
@@ -84,11 +86,7 @@ class UnfinishedWrites:
             is_set_up: False in a step, which must not wait for a copy in the run folder.
         """
         status = status_of(path)
-        if self._store is None:
-            folder = f"{self._folder}/{self._launch}-{self._pid}"
-            self._store = VersionStore(folder, is_lasting=True)
-            atexit.register(self._call, self._at_exit)
-        store = self._store
+        store = self._own_list()
         if not is_of_kind(path, Kind.DESCRIPTION):  # it may be the mark that a cache is complete
             self.end_folders(self.in_new_folders.keys() - {new_folder})
         if status is None and new_folder:
@@ -106,6 +104,22 @@ class UnfinishedWrites:
                 one.add_copy(one.describe(path, status))
         self._open.add(path)
         return True
+
+    def note_temporary(self, path: str) -> None:
+        """List a new file from `tempfile`, as in an atomic save. A restart removes it."""
+        store = self._own_list()
+        self._temporary.add(path)
+        if len(self._temporary) > MAX_FILES:  # nearly all have been renamed
+            store.drop(self._temporary)
+            self._temporary = {path}
+        store.note([replace(store.entry(path), is_absent=True, is_temporary=True)])
+
+    def _own_list(self) -> VersionStore:
+        if self._store is None:
+            folder = f"{self._folder}/{self._launch}-{self._pid}"
+            self._store = VersionStore(folder, is_lasting=True)
+            atexit.register(self._call, self._at_exit)
+        return self._store
 
     @property
     def _lists(self) -> list[VersionStore]:
@@ -147,7 +161,7 @@ class UnfinishedWrites:
         self._open.discard(path)
         self._interrupted.discard(path)
         if not any(path in listed for listed in self.in_new_folders.values()):
-            self._drop({path})
+            self._drop({path} - self._temporary)
             return
         for listed in self._lists:
             if path in listed.files:
@@ -223,6 +237,8 @@ class UnfinishedWrites:
     def _undo(self, listed: VersionStore, store: str, *, is_recent: bool) -> None:
         """Take back the writes on one list. With `is_recent`, it is from this launch."""
         absent = [kept for kept in listed.files.values() if kept.is_absent]
+        for kept in (kept for kept in absent if kept.is_temporary):
+            remove(kept.path)
         new = {kept.path for kept in absent if not kept.is_closed}
         folders = []
         for root in [path.rstrip(os.sep) for path in new if path.endswith(os.sep)]:

@@ -85,6 +85,7 @@ class Kept(Struct, frozen=True, omit_defaults=True):
         is_absent: There was no such path, so the entry has no copy.
         is_closed: The file that was absent has been written completely since.
         is_unique: The version must stay unless the new file begins with all its bytes.
+        is_temporary: The file that was absent has a random name, which no restart will use.
     """
 
     path: str
@@ -100,6 +101,7 @@ class Kept(Struct, frozen=True, omit_defaults=True):
     is_absent: bool = False
     is_closed: bool = False
     is_unique: bool = False
+    is_temporary: bool = False
 
     def is_at(self, path: str) -> bool:
         """Return True if the file at this path has the size and the time of this version."""

@@ -50,6 +50,7 @@ from unbroken.worker.job_files.decide import Action, Fact, Operation, action_for
 from unbroken.worker.job_files.process import JobFiles
 from unbroken.worker.job_files.side_effects import exists
 from unbroken.worker.job_files.undo import status_from
+from unbroken.worker.job_files.unseen import hook_unseen_changes
 from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.entries import Output
 from unbroken.worker.record.hook import Hook
@@ -117,6 +118,8 @@ class View(ExitStack):
                 fwalk=self._fwalk,
                 utime=self._utime,
             )
+            if self._record.has_outputs:
+                hook_unseen_changes(self, self._files)
         elif not is_needed:
             self.close()
         self._is_hooked = is_needed

@@ -30,6 +30,8 @@ def after_set_up(tmp_path):
         keeper.back_up(files, (), is_strict=True)
         if removes:
             path.unlink()
+        else:
+            keeper.before_update(str(path), table="metrics")
         base = sqlite3.connect(path, isolation_level=None)
         stack.callback(base.close)
         for statement in (CREATE + statements).split(";"):
@@ -61,6 +63,22 @@ def test_a_row_that_another_job_may_have_taken_stays_away(after_set_up):
     assert rows(after_set_up("delete from metrics where step = 1")) == ROWS[1:]
 
 
+@pytest.mark.parametrize("statement", ["delete from metrics", f"drop table metrics; {CREATE}"])
+@pytest.mark.parametrize("is_anothers", [False, True])
+def test_only_a_table_that_the_job_itself_has_emptied_is_refilled(job, statement, is_anothers):
+    def connect():
+        return contextlib.closing(sqlite3.connect("metrics.db", isolation_level=None))
+
+    with job.start(), connect() as own:
+        own.execute(CREATE)
+        job.train()
+        own.executemany("insert into metrics values (?, ?)", ROWS)
+    with connect() as other, job.start(), connect() as own:
+        (other if is_anothers else own).executescript(statement)
+        job.train()
+        assert rows(own) == ([] if is_anothers else ROWS)
+
+
 def test_an_open_transaction_is_not_waited_for(after_set_up):
     assert rows(after_set_up("delete from metrics; begin exclusive")) == []
 
@@ -70,8 +88,8 @@ def test_no_other_job_adds_a_row_between_the_comparison_and_the_copy(
 ):
     is_emptied, added = databases._is_emptied, []
 
-    def compare_and_add(new, old):
-        result = is_emptied(new, old)
+    def compare_and_add(*arguments):
+        result = is_emptied(*arguments)
         other = sqlite3.connect(tmp_path / "metrics.db", timeout=0, isolation_level=None)
         with contextlib.closing(other), contextlib.suppress(sqlite3.OperationalError):
             other.execute("insert into metrics values (9, 9)")

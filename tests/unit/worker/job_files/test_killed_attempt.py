@@ -24,9 +24,9 @@ def attempts(job, monkeypatch):
             raise Killed
 
     def next_file_time():
-        """The times of files advance only with the kernel's ticks."""
+        """The times of files advance only with the kernel's ticks, and the record's with 1 ms."""
         clock, now_s = job.folder / "clock", time.time()
-        while clock.touch() or clock.stat().st_ctime <= now_s:
+        while clock.touch() or clock.stat().st_ctime <= now_s + 0.001:
             pass
         return now_s
 

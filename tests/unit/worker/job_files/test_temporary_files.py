@@ -80,3 +80,18 @@ def test_a_link_that_has_taken_the_name_is_not_followed(job, tmp_path):
     with job.start():
         assert in_folder() != best and job.files.temporary.has_other_names()
     assert not os.listdir(other)
+
+
+@pytest.mark.parametrize("is_in_snapshot", [False, True])
+def test_the_file_of_an_interrupted_atomic_save_is_removed(job, is_in_snapshot):
+    with job.start():
+        job.train()
+        os.close(tempfile.mkstemp(dir=".")[0])
+        (name,) = os.listdir()
+        Path(name).write_bytes(b"weights")
+        if is_in_snapshot:  # the restored state may refer to it
+            job.boundary()
+    with job.start():
+        job.train()
+        list(job.steps(2))
+    assert os.listdir() == [name] * is_in_snapshot

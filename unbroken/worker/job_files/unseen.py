@@ -1,0 +1,94 @@
+"""Tell the launcher what repeated code changes through a child process or through SQLite.
+
+After a repeated set-up, the launcher finds that `backup.pt` has changed. It may put the old version
+back if the set-up has run `cp init.pt backup.pt`, but not if another job has written the file.
+Likewise, a table may be empty because the set-up has cleared it, or because other jobs have taken
+the last trials from that queue.
+
+The *set-up* is the script's code before a training, which each restart runs again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
+from unbroken.worker.attached_link import Updating
+from unbroken.worker.job_files.process import JobFiles
+from unbroken.worker.record.hook import Hook
+
+_COPIERS = ("cp", "mv", "rsync")
+
+
+def hook_unseen_changes(patches: ExitStack, files: JobFiles) -> None:
+    """Hook the start of programs and the opening of databases, until `patches` is closed."""
+    record, start = files.record, subprocess.Popen.__init__
+
+    def announce(path: str, table: str = "") -> None:
+        if files.is_replaying:
+            record.process.ask(Updating(os.path.realpath(path), is_own=not table, table=table))
+
+    def before_program(command: Any, folder: Any = None) -> None:
+        record.call(files.killed_attempt.before_program)
+        for path in _targets(command, folder) if files.is_replaying else ():
+            record.call(announce, path)
+
+    def popen(process: Any, args: Any, *more: Any, **options: Any) -> None:
+        before_program(args, options.get("cwd"))
+        start(process, args, *more, **options)
+
+    def system(original: Callable[..., int], command: Any) -> int:
+        before_program(command)
+        return original(command)
+
+    def connect(original: Callable[..., Any], database: Any, *args: Any, **kwargs: Any) -> Any:
+        path = os.path.abspath(os.fsdecode(database).removeprefix("file:").partition("?")[0])
+
+        def authorize(action: int, table: str, *_: object) -> int:
+            if action == sqlite3.SQLITE_DELETE:  # also for DROP TABLE
+                record.call(announce, path, table)
+            return sqlite3.SQLITE_OK
+
+        record.call(files.killed_attempt.before_use, path)
+        connection = original(database, *args, **kwargs)
+        if files.is_replaying:
+            connection.set_authorizer(authorize)  # it runs only when a statement is compiled
+        return connection
+
+    row = declared.UNSEEN_CHANGES
+    patches.enter_context(Patch(row, subprocess.Popen, __init__=popen))
+    patches.enter_context(Patch(row, os, system=Hook(os.system, system)))
+    with contextlib.suppress(ImportError):  # some builds of Python lack it
+        import sqlite3
+
+        for module in (sqlite3, sqlite3.dbapi2):
+            patches.enter_context(Patch(row, module, connect=Hook(module.connect, connect)))
+
+
+def _targets(command: Any, folder: Any) -> Iterator[str]:
+    """Yield the paths that a command surely replaces: those after `>`, and the target of `cp`."""
+    with contextlib.suppress(ValueError, TypeError):  # the call itself reports it
+        if isinstance(command, list | tuple):
+            command = shlex.join(map(os.fsdecode, command))
+        lexer = shlex.shlex(os.fsdecode(command), posix=True, punctuation_chars=True)
+        lexer.whitespace_split = True
+        base, words = os.fsdecode(folder or "."), [""]
+        for word in [*lexer, ";"]:
+            if words[-1] in (">", "&>"):
+                yield os.path.join(base, word)
+            if word not in (";", "&&", "||", "|"):
+                words.append(word)
+                continue
+            if words[1:2] == ["cd"]:
+                base = os.path.join(base, words[-1])
+            elif len(words) > 1 and os.path.basename(words[1]) in _COPIERS:
+                yield (target := os.path.join(base, words[-1]))
+                yield from (os.path.join(target, os.path.basename(one)) for one in words[2:-1])
+            words = [""]
