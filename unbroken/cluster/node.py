@@ -343,7 +343,8 @@ def _attached_command(
     if trial_in_force() is None:
         has_one_node = command.config.max_nodes == 1 and not command.has_rendezvous
         attached.refuse_second_launch(has_one_node=command.attachment.is_rank and has_one_node)
-        attached.continue_stopped_set_up()
+        if has_one_node:
+            attached.continue_first_set_up()
     links.answer_attached = attached.answer
     return attached
 

@@ -399,8 +399,8 @@ habit(
     25,
     needs="shell",
     excludes="person",
-    values={"writes_in_set_up": True},
-    shell_start="python prepare.py || exit",
+    values={"writes_in_set_up": True, "prepare": "python prepare.py"},
+    shell_start="<prepare> || exit",
     build='data = data * len(Path("prepared.txt").read_text().split()) / 4',
     files={
         "prepare.py": """
@@ -414,4 +414,11 @@ habit(
                     mark("write")
         """
     },
+)
+habit(
+    "shell",
+    "shell_skips_prepared",
+    50,
+    needs="preparation",
+    values={"prepare": "[ -e prepared.txt ] || python prepare.py"},
 )

@@ -41,7 +41,7 @@ from unbroken.core.options.permissions import (
     allowing,
     permissions_in_force,
 )
-from unbroken.core.ports import Clock, unix_time, whole_environment
+from unbroken.core.ports import Clock, environment, unix_time, whole_environment
 from unbroken.core.scheduler.scheduler_job import is_requeued, launch_of_job
 from unbroken.same_training.numbering import Numbering, Program
 from unbroken.same_training.preparations import Preparations
@@ -53,6 +53,7 @@ from unbroken.worker.attached_link import Answer
 from unbroken.worker.job_files.comparison import Comparison
 from unbroken.worker.job_files.keeper import FileKeeper, detach, put_back_displaced
 from unbroken.worker.job_files.known_files import KnownFiles, open_for_writing
+from unbroken.worker.job_files.unfinished import set_aside_half_made
 from unbroken.worker.job_files.versions import SMALL_BYTES, VersionStore, spare_bytes
 from unbroken.worker.record.storage import FOLDER
 
@@ -129,10 +130,23 @@ class AttachedCommand:
         if has_one_node:
             self._launch_lock.take()
 
-    def continue_stopped_set_up(self) -> None:
-        """Call before the command starts. A scheduler's relaunch finds the record by itself."""
-        if not self._is_automatic:
-            stopped_set_up.take_record(self._directory, self._records)
+    def continue_first_set_up(self) -> None:
+        """Take over from a launch that has ended before any training, if no person has intervened.
+
+        Call before the command starts. The processes of a scheduler's relaunch find their record
+        by themselves.
+        """
+        if self._is_automatic:  # another node's launcher may have begun already
+            is_next = is_requeued() and environment("SLURM_JOB_NUM_NODES", "1") == "1"
+        else:
+            is_next = stopped_set_up.take_record(self._directory, self._records)
+        if is_next and not self._runs.notes():
+            with contextlib.suppress(OSError):
+                set_aside_half_made(self._kept_folder(1))
+
+    def _kept_folder(self, number: int) -> str:
+        folder = local_folder(self._runs.directory_of(number), FOLDER)
+        return os.path.realpath(f"{folder}/{FOLDER}/kept")
 
     def restart(self, placeholder: int) -> None:
         """Note that a program starts again. It never waits, although a file server may hang."""
@@ -209,8 +223,7 @@ class AttachedCommand:
                 self._keeper.close(is_finished=is_finished, is_job_running=is_running)
             for number, note in self._runs.notes().items():
                 if note.has_one_node:  # otherwise the other nodes may be repeating those steps
-                    folder = local_folder(self._runs.directory_of(number), FOLDER)
-                    put_back_displaced(os.path.realpath(f"{folder}/{FOLDER}/kept"), self._say)
+                    put_back_displaced(self._kept_folder(number), self._say)
 
     def program_ended(self, placeholder: int, ending: Ending) -> None:
         """Note a program's end for later launches. Call before its parent goes on."""

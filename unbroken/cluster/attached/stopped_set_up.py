@@ -14,6 +14,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.host.os import hostname
 from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.job_files.versions import status_of
 from unbroken.worker.record.entries import Line, Output, Removed, Started, Timestamp
@@ -30,6 +31,7 @@ class StoppedSetUp(Struct, frozen=True, kw_only=True):
         changed_ns: The time of each output's last change, or 0 if it is gone.
     """
 
+    host: str
     journal: str
     lines: list[Line]
     changed_ns: dict[str, int]
@@ -47,16 +49,17 @@ def leave_record(directory: str, records: Path) -> None:
             paths = {line.entry.path for line in lines if isinstance(line.entry, Output)}
             name = str(journal.relative_to(records))
             if times := {path: _changed_ns(path) for path in paths}:
-                note = StoppedSetUp(journal=name, lines=lines, changed_ns=times)
+                note = StoppedSetUp(host=hostname(), journal=name, lines=lines, changed_ns=times)
                 tier_at(directory).append(NOTES, encoded([note]))
 
 
-def take_record(directory: str, records: Path) -> None:
-    """Take over what `leave_record` has stored, unless another job may have used its folders."""
+def take_record(directory: str, records: Path) -> bool:
+    """Take over what `leave_record` has stored. Returns False if its outputs were used since."""
     with contextlib.suppress(OSError, UnbrokenError):
         notes = list(decoded(tier_at(directory).read(NOTES), StoppedSetUp))
         tier_at(directory).delete(NOTES)
-        if all(
+        # Of several nodes, only one would get the record, and their ranks would then disagree.
+        if len({one.host for one in notes}) == 1 and all(
             _changed_ns(path) in (0, ns) for one in notes for path, ns in one.changed_ns.items()
         ):
             for note in notes:
@@ -64,6 +67,8 @@ def take_record(directory: str, records: Path) -> None:
                 if journal.parent.parent == records:
                     journal.parent.mkdir(parents=True, exist_ok=True)
                     journal.write_bytes(encoded(note.lines))
+            return True
+    return False
 
 
 def _changed_ns(path: str) -> int:

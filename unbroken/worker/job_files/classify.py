@@ -35,6 +35,7 @@ _CHECKPOINT = re.compile(
 _SERIALISED = (".distcp", ".pkl", ".pickle", ".npz", ".keras", ".h5", ".msgpack", ".tar")
 _OF_ONE_STEP = re.compile(r"/(checkpoint-|step-|iter_)\d+$|(epoch|step)=\d[^/]*\.ckpt$")
 _OF_STEP_0 = re.compile(r"(?i)(step|iter|epoch)[-_=]?0+(\.ckpt|\.pth?)?$|/checkpoint-0$")
+_PROGRESS = re.compile(r"(?i)checkpoint|ckpt|(step|iter|epoch)[-_=]?\d|^(last|latest|best)[._-]")
 _LOCK = re.compile(r"(?i)(^|[/._-])(lock|lck|lockdir|lockfile|lock\.d|mutex)$")
 _LOCK_CHARACTERS = len("/lockfile")  # the search would otherwise try each of a path's positions
 _NUMBER = re.compile(r"\d+")
@@ -70,6 +71,8 @@ class Kind(enum.Enum):
     If a later launch asks for it by name, it is no longer hidden. In other names, such as
     `checkpoint_0.pt`, the number may be a rank.
     """
+    PROGRESS = enum.auto()
+    """The name suggests that a training has saved it, such as `last.pkl` or `ckpt`."""
     FLAG = enum.auto()
     """Without a suffix, or with one such as `.flag`, so it may matter only by being there.
 
@@ -97,6 +100,7 @@ _RULES: dict[Kind, Callable[[str], object]] = {
     Kind.CHECKPOINT: lambda path: _CHECKPOINT.search(path.rstrip(os.sep)),
     Kind.SERIALISED: lambda path: path.endswith(_SERIALISED),
     Kind.ONE_STEP: _OF_ONE_STEP.search,
+    Kind.PROGRESS: lambda path: _PROGRESS.search(os.path.basename(path)),
     Kind.FLAG: lambda path: os.path.splitext(path)[1] in ("", ".flag", ".marker", ".once"),
     Kind.STEP_0: _OF_STEP_0.search,
     Kind.OF_ONE_LAUNCH: lambda path: (

@@ -82,6 +82,8 @@ class KilledAttempt:
         unknown = (path for folder in folders for path in below(folder) if path not in created)
         if path := min(removed, default=""):
             end_second_attempt(f"it has moved or removed {path}")
+        elif saved := [path for path in created if is_of_kind(path, Kind.PROGRESS)]:
+            end_second_attempt(f"{min(saved)} may be the checkpoint of an unknown framework")
         elif path := next(unknown, ""):
             end_second_attempt(f"it may have left {path} unfinished")
         else:

@@ -89,6 +89,7 @@ class JobFiles:
             process.shared or str(process.private / "writes"),
             short_digest(process.launch),
             record.call,
+            process.is_training_program,
         )
         lists = os.path.join(os.path.dirname(process.shared or process.private), "held-locks")
         self.locks = Locks(lists, process.launch, process.private.name, record.call)

@@ -54,13 +54,21 @@ class UnfinishedWrites:
         folder: Has the lists of all processes of this program.
         launch: Names this launch. The previous versions from another launch may be outdated.
         call: Runs our own code with the hooks off.
+        trains: Returns False in a preparation, whose unfinished files a training must not find.
 
     Attributes:
         in_new_folders: For each new folder that may be an unfinished cache, its listed paths.
     """
 
-    def __init__(self, folder: str, launch: str, call: Callable[..., Any]) -> None:
+    def __init__(
+        self,
+        folder: str,
+        launch: str,
+        call: Callable[..., Any],
+        trains: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._folder = folder
+        self._trains = trains
         self._launch = launch
         self._call = call
         self._pid = os.getpid()
@@ -200,6 +208,7 @@ class UnfinishedWrites:
         """After an orderly exit, keep only the writes listed that an exception has interrupted."""
         if os.getpid() != self._pid or hasattr(sys, "last_value"):
             return
+        self._may_go_back &= self._trains()
         self.put_back()
         if self._store is not None:
             self._drop(self._store.files.keys() - self._interrupted)
@@ -283,3 +292,20 @@ class UnfinishedWrites:
         if self._displaced is not None and os.getpid() == self._pid:
             self._displaced.put_back(may_go_back=self._may_go_back)
             self._displaced = None
+
+
+def set_aside_half_made(kept: str) -> None:
+    """Move away the new files that an earlier launch was writing, before a shell can find them.
+
+    In `[ -e data.bin ] || python prepare.py`, no process would start that could call `undo`.
+
+    Args:
+        kept: The folder with the lists, in the run folder. No other host may be adding to them.
+    """
+    for folder in glob.glob(f"{glob.escape(kept)}/unfinished-*@*@*"):
+        listed = VersionStore(folder)
+        store, host, process = folder.rsplit("@", 2)
+        is_dead = host != hostname() or not is_alive(int(process.rpartition("-")[2]))
+        if is_dead and all(one.is_absent for one in listed.files.values()):
+            writes = UnfinishedWrites("", "", lambda _: None)
+            writes._undo(listed, store, is_recent=False)

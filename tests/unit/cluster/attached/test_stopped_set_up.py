@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.paths import ROOT
-from tests.rigs.recorded import RecordedJob, attached_command
+from tests.rigs.recorded import RecordedJob, attached_command, files
 from unbroken.cluster.attached.stopped_set_up import NOTES, take_record
 
 
@@ -19,7 +19,7 @@ def job(tmp_path, monkeypatch):
 
 
 def set_up(job, launch):
-    attached_command(job.run, job.folder / f"private/a-{launch}").continue_stopped_set_up()
+    attached_command(job.run, job.folder / f"private/a-{launch}").continue_first_set_up()
     with job.start(launch=launch):
         out = f"out/{len(glob.glob('out/*')):03d}"
         os.makedirs(out)
@@ -40,6 +40,20 @@ def test_a_numbered_folder(job, is_stopped, is_used_since, second):
     assert set_up(job, "second") == second
     job.launcher.close(is_finished=False)
     assert not (job.run / NOTES).exists()
+
+
+@pytest.mark.parametrize("ending", ["stop", "requeue", "unknown"])
+def test_the_shell_does_not_find_a_half_made_file(job, monkeypatch, ending):
+    with job.start(), monkeypatch.context() as patch:
+        patch.setattr(job.files.unfinished, "end", lambda path: None)  # it is killed before that
+        Path("data.bin").write_bytes(b"half")
+    job.launcher.close(is_finished=False, is_stopped_in_set_up=ending == "stop")
+    monkeypatch.setattr("unbroken.worker.job_files.unfinished.is_alive", lambda pid: False)
+    if ending == "requeue":
+        monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    attached_command(job.run, job.folder / "second").continue_first_set_up()
+    assert os.path.exists("data.bin") == (ending == "unknown")  # a person may have completed it
+    assert b"half" in files(job.folder).values()
 
 
 def test_the_stored_form_is_read(tmp_path):

@@ -64,6 +64,22 @@ def test_a_file_that_is_not_made_again_stays_aside(attempts, job):
     assert b"half" in files(job.run).values()
 
 
+def test_an_unknown_frameworks_checkpoint_stays(attempts):
+    with pytest.raises(Killed):
+        attempts(lambda: Path("step-9000.pkl").write_text("weights"), lambda: None)
+    assert files() == {"step-9000.pkl": b"weights"}
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_a_later_launchs_preparation_leaves_no_half_file_that_it_has_skipped(job, trains):
+    with job.start():
+        job.files.unfinished.end = lambda path: None  # it is killed before that
+        Path("val.bin").write_text("half")
+    with job.start(launch="second", is_training_program=lambda: trains):
+        job.record.call(job.files.unfinished._at_exit)
+    assert os.path.exists("val.bin") == trains
+
+
 def test_the_files_of_an_earlier_run_of_the_program_stay(attempts, job):
     with job.start():
         Path("first.bin").write_text("1")
