@@ -120,7 +120,7 @@ def _can_repeat_streams(pid: int, command: int) -> bool:
     with contextlib.suppress(OSError):
         source, target = (os.readlink(f"/proc/{pid}/fd/{fd}") for fd in (0, 1))
         usual = [os.devnull, *(os.readlink(f"/proc/{command}/fd/{fd}") for fd in (0, 1, 2))]
-        is_log = target in usual or is_of_kind(target, Kind.DESCRIPTION)
+        is_log = target in usual or is_of_kind(target, Kind.LOG)
         return pid != command and is_log and (source in usual or os.path.isfile(source))
     return False
 

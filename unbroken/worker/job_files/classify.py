@@ -61,6 +61,8 @@ class Kind(enum.Enum):
     A script writes such a file at each start, and skips no work because the file exists. So it can
     be hidden from a restart, unlike a cache such as a tokenised data set.
     """
+    LOG = enum.auto()
+    """A description that no program reads, such as `prepare.log`."""
     CHECKPOINT = enum.auto()
     """One checkpoint, as a file or a folder."""
     SERIALISED = enum.auto()
@@ -97,6 +99,7 @@ _RULES: dict[Kind, Callable[[str], object]] = {
     Kind.RUNTIME: _RUNTIME.search,
     Kind.TRACKER: _TRACKER.search,
     Kind.DESCRIPTION: lambda path: _DESCRIPTION.search(os.path.basename(path)),
+    Kind.LOG: lambda path: os.path.basename(path) == "log.txt" or path.endswith(".log"),
     Kind.CHECKPOINT: lambda path: _CHECKPOINT.search(path.rstrip(os.sep)),
     Kind.SERIALISED: lambda path: path.endswith(_SERIALISED),
     Kind.ONE_STEP: _OF_ONE_STEP.search,

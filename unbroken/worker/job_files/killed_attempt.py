@@ -112,7 +112,7 @@ class KilledAttempt:
             return False
         if stat.S_ISDIR(status.st_mode):  # anyone may have changed /tmp or the working directory
             return not (status.st_mode & stat.S_ISVTX or path in parents(os.getcwd() + os.sep))
-        return stat.S_ISREG(status.st_mode) and not is_of_kind(path, Kind.LOCK, Kind.DESCRIPTION)
+        return stat.S_ISREG(status.st_mode) and not is_of_kind(path, Kind.LOCK, Kind.LOG)
 
 
 def _is_programs_call() -> bool:
