@@ -164,7 +164,7 @@ def _is_stop(got, messages):
 
 
 def _has_skipped_run(got, messages):
-    return got.was_interrupted and any("was not opened" in text for text in messages)
+    return got.was_interrupted and any("was not opened" in text for text in messages[-1:])
 
 
 def _is_ours(path):

@@ -173,7 +173,8 @@ class CommandPool(WorkerPool):
 
     def _answer(self, pid: int, request: Request) -> Answer:
         if isinstance(request, RankBegan):
-            self._early_ranks.add(pid, request)
+            parent = self._command.programs.get(request.placeholder)
+            self._early_ranks.add(pid, request, [parent.script] if parent else self.setup.argv)
             return Answer()
         return self._placeholders.answer(pid, request)
 

@@ -6,11 +6,9 @@ its imports, no collective fails, and rank 0 waits at the rendezvous for half an
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Collection, Mapping
+import os
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
-
-import psutil
 
 from unbroken.cluster.pool.member_exits import MemberExits
 from unbroken.core.host.os import exiting_code, is_alive, reaped_code
@@ -37,11 +35,15 @@ class EarlyRanks:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._ranks: dict[int, RankBegan] = {}
+        self._like_parent: set[int] = set()
         self._ended: set[int] = set()
         self._exits = MemberExits()
         self._lost: list[LostRank] = []
 
-    def add(self, pid: int, began: RankBegan) -> None:
+    def add(self, pid: int, began: RankBegan, parents_words: Iterable[str]) -> None:
+        """Watch a rank. `parents_words` include the script of the program that has started it."""
+        if began.script in map(os.path.basename, parents_words):
+            self._like_parent.add(pid)
         self._ranks[pid] = began
         self._ended.discard(pid)
         self._exits.watch(pid)
@@ -60,20 +62,18 @@ class EarlyRanks:
         for pid, fd in pidfds.items():
             if (code := exiting_code(pid) or reaped_code(fd) or 0) < 0:
                 began = self._ranks[pid]
-                peers = list(filter(is_alive, self._peers(began)))
+                peers = list(filter(is_alive, self._peers(pid)))
                 self._lost.append(LostRank(pid, began, code, self._clock.monotonic(), peers))
 
-    def _peers(self, began: RankBegan) -> list[int]:
-        """A rank's helper inherits RANK, but has none: a script may kill that one on purpose."""
+    def _peers(self, pid: int) -> list[int]:
+        """A rank's helper inherits RANK, but has no peers: a script may kill it on purpose."""
+        began = self._ranks[pid]
         if began.parent in self._ranks:
             return []
         group = {
-            pid: one.rank
-            for pid, one in self._ranks.copy().items()
+            other: one.rank
+            for other, one in self._ranks.copy().items()
             if (one.parent, one.script) == (began.parent, began.script)
         }
-        with contextlib.suppress(psutil.Error):
-            is_same_script = began.script in " ".join(psutil.Process(began.parent).cmdline())
-            if is_same_script and 0 not in group.values():  # the parent is the first rank
-                return [*group, began.parent]
-        return [*group]
+        is_parent_a_rank = pid in self._like_parent and 0 not in group.values()
+        return [*group, began.parent] if is_parent_a_rank else [*group]

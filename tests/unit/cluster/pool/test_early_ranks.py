@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 
-import psutil
 import pytest
 
 from unbroken.cluster.pool import early_ranks
@@ -13,8 +12,7 @@ from unbroken.worker.attached_link import RankBegan
 
 pytestmark = pytest.mark.long
 
-OWN = psutil.Process().cmdline()[-1]
-"""Stands for the script of this process, which is the parent."""
+OWN = "main.py"
 
 
 @pytest.mark.parametrize(
@@ -34,7 +32,7 @@ def test_the_first_child_is_killed(monkeypatch, children, is_member, is_awaited)
     processes = [subprocess.Popen(["sleep", "600"]) for _ in children]
     try:
         for process, (rank, script) in zip(processes, children, strict=True):
-            ranks.add(process.pid, RankBegan(rank, script, parent=os.getpid()))
+            ranks.add(process.pid, RankBegan(rank, script, parent=os.getpid()), [f"src/{OWN}"])
         first = processes[0].pid
         members = [first] * is_member
         assert not ranks.awaited(members)
