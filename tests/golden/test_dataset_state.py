@@ -3,12 +3,14 @@
 import json
 from collections import OrderedDict
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pandas
 import pytest
 
 from unbroken.data.dataset_state import DatasetState
+from unbroken.integrations.lightning.adopted_epoch import AdoptedEpoch
 
 GOLDEN = json.loads(Path(__file__).with_name("dataset_state.json").read_text())
 
@@ -83,15 +85,32 @@ def test_a_stored_setting_is_compared_after_the_client_has_opened(scale, lost):
     assert state.losses.attributes == lost
 
 
+def test_samples_that_fetches_have_filled_are_named():
+    state = DatasetState({"Labelled 0": Labelled()})
+    state.write(bytes.fromhex(GOLDEN["filled"]))
+    assert state.losses.attributes == {("Labelled 0", "records")}
+
+
+def test_an_adopted_epoch_gives_the_loader_its_stored_state():
+    loaded = []
+    loader = SimpleNamespace(_load_state_dicts=loaded.extend)
+    adopted = AdoptedEpoch(SimpleNamespace(fit_loop=SimpleNamespace(_combined_loader=loader)))
+    adopted.restore({"adopted": [40, bytes.fromhex(GOLDEN["adopted"])]})
+    adopted.load_loader_states()
+    assert (adopted.uncounted, loaded) == (40, [{"_num_yielded": 40}])
+
+
 class Labelled:
     def __init__(self):
         self.frame = pandas.DataFrame({"label": [0, 0, 0], "name": ["a", "b", "c"]})
         self.files = [Path("a"), Path("b"), Path("c")]
+        self.records = [{"file": file, "label": 0} for file in self.files]
 
 
-def test_a_stored_table_and_the_picks_of_a_list_are_restored():
+def test_a_stored_table_and_the_picks_and_edits_of_samples_are_restored():
     labelled = Labelled()
     frame, files = labelled.frame, labelled.files
-    DatasetState({"Labelled 0": labelled}).write(bytes.fromhex(GOLDEN["table_and_picks"]))
+    DatasetState({"Labelled 0": labelled}).write(bytes.fromhex(GOLDEN["table_and_samples"]))
     assert frame.to_dict("list") == {"label": [0, 7, 0], "name": ["a", "b", "c"]}
     assert files == [Path("c"), Path("b"), Path("a")]
+    assert [record["label"] for record in labelled.records] == [0, 0, 5]

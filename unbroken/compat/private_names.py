@@ -53,16 +53,16 @@ _LIGHTNING: Names = {
     """,
     ".loops:_FitLoop": """
         _combined_loader _data_fetcher _last_train_dl_reload_epoch _load_combined_loader_states
-        _skip_backward
+        _combined_loader_states_to_load _skip_backward
     """,
     ".loops:_TrainingEpochLoop": """
         _results _should_check_val_fx _on_before_fetch _on_after_fetch _is_training_done
-        _should_accumulate _update_learning_rates
+        _should_accumulate _update_learning_rates _restarting
     """,
     ".loops:_EvaluationLoop": "_combined_loader _last_val_dl_reload_epoch",
     ".loops.optimization:_AutomaticOptimization": "_training_step",
     ".loops.fetchers:_DataFetcher": "_start_profiler _stop_profiler",
-    ".utilities:CombinedLoader": "_state_dicts",
+    ".utilities:CombinedLoader": "_load_state_dicts",
     ".core:LightningModule": "_on_before_batch_transfer",
     "torchmetrics:Metric": "_defaults _update_count _forward_cache _computed",
 }

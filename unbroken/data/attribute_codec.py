@@ -1,28 +1,25 @@
 """Encode a dataset's attribute that the script has changed, also if it is no plain data.
 
     dataset.frame.loc[noisy, "label"] = predicted    # a table is saved whole
-    random.shuffle(dataset.samples)                  # a list of objects is saved as *picks*
+    random.shuffle(dataset.samples)                  # objects are saved as *picks* and *edits*
 
-The picks are the items' indices in a list that the set-up has made, and that a restart makes again.
+`sample_objects.py` explains those two.
 """
 
 from __future__ import annotations
 
-import operator
 import weakref
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
-from unbroken.core.codec.digest import text_digest
-from unbroken.data.summaries import sample_summary
+from unbroken.data.sample_objects import SampleObjects, has_sample_objects, is_same_order, order_of
 from unbroken.state import packing
-from unbroken.state.discovery import library_data
+from unbroken.state.discovery import entries, library_data
 
 _PARTS = "__unbroken_parts__"
-_PICKS = "__unbroken_picks__"
-_NUM_COMPARED = 64
+_SAMPLES = "__unbroken_samples__"
 
 
 class AttributeCodec:
@@ -30,20 +27,25 @@ class AttributeCodec:
 
     Args:
         attributes: The object's `__dict__`, before the training changes it.
+
+    Attributes:
+        samples: The attributes that began with sample objects.
     """
 
     def __init__(self, attributes: Mapping[str, Any]) -> None:
-        self._lists = {
-            name: (list(value), _order_of(value))
-            for name, value in attributes.items()
-            if type(value) is list and packing.encode(value[:1]) is None
+        names = {id(value): name for name, value in reversed(list(attributes.items()))}
+        self.samples = {
+            name: SampleObjects(attributes[name])
+            for name in names.values()
+            if has_sample_objects(attributes[name])
         }
-        self._last: dict[str, tuple[list[Any], bytes | None]] = {}
-        """By attribute, the items that were encoded last, and the result."""
+        self._last: dict[str, tuple[list[Any], list[Any] | None]] = {}
+        """By attribute, the items that were encoded last, and their picks."""
 
     def is_rearranged(self, name: str, value: Any) -> bool:
         """Return True if a list of objects has other items than at first, or another order."""
-        return name in self._lists and not _has_same_items(value, self._lists[name][0])
+        is_list = name in self.samples and type(value) is list
+        return is_list and not _has_same_items(value, self.samples[name].items)
 
     def encode(self, name: str, value: Any) -> bytes | None:
         """Return None for a value that cannot be saved."""
@@ -52,39 +54,53 @@ class AttributeCodec:
         if is_opaque_data(value):
             parts = library_data.parts_of(value)
             return None if parts is None else packing.encode({_PARTS: parts})
-        if type(value) is not list:
+        own, picks = self.samples.get(name), None
+        if type(value) is list:
+            if name not in self._last or not _has_same_items(value, self._last[name][0]):
+                self._last[name] = list(value), self._as_picks(value)
+            if (picks := self._last[name][1]) is None:
+                return None
+        elif own is None or own.watch is None or not own.is_container(value):
             return None
-        if name not in self._last or not _has_same_items(value, self._last[name][0]):
-            self._last[name] = list(value), self._as_picks(value)
-        return self._last[name][1]
+        return packing.encode({_SAMPLES: [picks, own and own.order, own and own.read_edits()]})
 
-    def _as_picks(self, value: list[Any]) -> bytes | None:
-        for source, (items, order) in self._lists.items():
-            indices = dict(zip(map(id, items), range(len(items)), strict=True))
+    def _as_picks(self, value: list[Any]) -> list[Any] | None:
+        for source, samples in self.samples.items():
+            indices = dict(zip(map(id, samples.items), range(len(samples.items)), strict=True))
             if indices.keys() >= set(map(id, value)):
                 picks = np.fromiter(map(indices.__getitem__, map(id, value)), np.uint32)
-                return packing.encode({_PICKS: [source, order, picks, _order_of(value)]})
+                return [source, samples.order, picks, order_of(value)]
         return None
 
-    def decode(self, data: bytes, live: Any) -> Any:
-        """Invert `encode`. `live` is the attribute's present value.
+    def decode(self, name: str, data: bytes, live: Any) -> Any:
+        """Invert `encode`, and restore the samples' edits. `live` is the attribute's present value.
 
         Raises:
-            ValueError: The list that the picks refer to is not as it was in the earlier process.
+            ValueError: The set-up's samples are not as they were in the earlier process.
         """
         value = packing.decode(data)
         if type(value) is dict and value.keys() == {_PARTS}:
             return library_data.build(value[_PARTS])
-        if type(value) is not dict or value.keys() != {_PICKS}:
+        if type(value) is not dict or value.keys() != {_SAMPLES}:
             return value
-        source, first_order, picks, order = value[_PICKS]
-        items, own_order = self._lists.get(source, ([], ""))
-        if own_order == first_order:
-            return [items[index] for index in picks.tolist()]
-        # Its first loader may come only after the start of an epoch has arranged the list.
-        if type(live) is list and _order_of(live) == order:
-            return list(live)
-        raise ValueError(f"the dataset's list `{source}` begins with other items than before")
+        picks, own_order, edits = value[_SAMPLES]
+        own = self._samples_in_order(name, own_order) if own_order else None
+        if own is not None:
+            own.write_edits(edits)
+        if own is not None and picks is None:
+            return own.container
+        if picks is not None and (own is not None or edits is None):
+            source, first_order, indices, order = picks
+            if (samples := self._samples_in_order(source, first_order)) is not None:
+                return [samples.items[index] for index in indices.tolist()]
+            # Its first loader may come only after the start of an epoch has arranged the list.
+            if type(live) is list and is_same_order(order_of(live), order):
+                return list(live)
+        raise ValueError(f"the dataset's `{name}` begins with other samples than before")
+
+    def _samples_in_order(self, name: str, order: Any) -> SampleObjects | None:
+        samples = self.samples.get(name)
+        return samples if samples is not None and is_same_order(samples.order, order) else None
 
 
 _codecs: dict[int, AttributeCodec] = {}
@@ -107,12 +123,4 @@ def is_opaque_data(value: Any) -> bool:
 
 
 def _has_same_items(value: Any, items: list[Any]) -> bool:
-    is_as_long = type(value) is list and len(value) == len(items)
-    return is_as_long and all(map(operator.is_, value, items))
-
-
-def _order_of(items: list[Any]) -> str:
-    """Return a digest that the same samples in the same order have in another process too."""
-    some = items[:: max(1, len(items) // _NUM_COMPARED)]
-    summaries = [(sample_summary(one), sample_summary(getattr(one, "__dict__", 0))) for one in some]
-    return text_digest(repr([len(items), summaries]))
+    return type(value) is list and entries.are_identical(value, items)

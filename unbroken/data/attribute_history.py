@@ -20,13 +20,14 @@ from typing import Any
 import numpy as np
 import torch
 
-from unbroken.core.ports import SystemClock, unix_time
+from unbroken.core.ports import COST_CLOCK, SystemClock, unix_time
 from unbroken.data.attribute_codec import AttributeCodec, is_opaque_data
 from unbroken.data.caches import CacheCheck
 from unbroken.data.fetch_watch import opened_files
 from unbroken.data.summaries import is_collection, sample_summary, size_bytes, whole_digest
 from unbroken.state.discovery import python_containers
-from unbroken.state.discovery.deep_watch import DeepWatch
+from unbroken.state.discovery.audited_changes import SNAPSHOT_S
+from unbroken.state.discovery.deep_watch import SCAN_SHARE, DeepWatch
 from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS
 
@@ -47,6 +48,28 @@ MAX_FILES = 64
 _FREE_AUDIT_S = 0.002
 _YEAR_S = 365 * 86400
 _GROWABLE = (list, dict, set, deque)
+
+
+class _SearchBudget:
+    """The time for audits where a script is likely to have edited its data, as between epochs.
+
+    The occasional audit of a million rows may come a minute later, when snapshots have missed the
+    edit. An epoch over those rows pays for the audit, unless the script cuts its epochs short.
+    """
+
+    def __init__(self) -> None:
+        self._began_s: float | None = None
+        self._spent_s = 0.0
+
+    def scan(self, audit: DeepWatch) -> None:
+        now_s = COST_CLOCK.monotonic()
+        self._began_s = now_s if self._began_s is None else self._began_s
+        if audit.is_affordable(SNAPSHOT_S + SCAN_SHARE * (now_s - self._began_s) - self._spent_s):
+            audit.scan()
+            self._spent_s += COST_CLOCK.monotonic() - now_s
+
+
+_budget = _SearchBudget()
 
 
 class AttributeHistory:
@@ -124,12 +147,18 @@ class AttributeHistory:
         }
         self._ids = {name: id(value) for name, value in attributes.items()}
         self._initial = self.summaries(attributes)
+        # The codec watches what is inside sample objects. `python_containers` are caches here.
+        watched = {id(one.container): one.items for one in codec.samples.values()}
         self._audits = {
-            name: DeepWatch([value], set(), python_containers.CLASSES)  # here they are caches
+            name: DeepWatch(
+                [value], set(map(id, watched.get(id(value), ()))), python_containers.CLASSES
+            )
             for name, value in attributes.items()
             if not is_worker and (name not in self._whole or is_opaque_data(value))
-            if cost_bytes(value, is_worker=False) <= MAX_SCRIPT_BYTES
+            if name not in ignored and cost_bytes(value, is_worker=False) <= MAX_SCRIPT_BYTES
         }
+        self._probed: set[int] = set()
+        self._probes: dict[str, DeepWatch] = {}
 
     def summaries(self, attributes: Mapping[str, Any]) -> dict[str, Any]:
         return {name: self._summary(name, value) for name, value in list(attributes.items())}
@@ -150,8 +179,13 @@ class AttributeHistory:
         is_small = is_data(value) and size_bytes(value) <= self._whole_bytes
         return is_small and bool(self._summary(name, value) == self.at_opening[name])
 
-    def find_changes(self, attributes: Mapping[str, Any]) -> None:
-        """Bring `changed` and `replaced` up to date."""
+    def find_changes(self, attributes: Mapping[str, Any], *, expects_edits: bool = False) -> None:
+        """Bring `changed` and `replaced` up to date. `expects_edits` brings the audits forward."""
+        for audit in self._due_audits():
+            if audit.is_affordable(_FREE_AUDIT_S):
+                audit.scan()
+            elif expects_edits:
+                _budget.scan(audit)
         for name in attributes.keys() | self._ids.keys():
             value = attributes.get(name, ABSENT)
             if name not in self.changed:
@@ -171,14 +205,28 @@ class AttributeHistory:
             if id(value) != self._ids.get(name):
                 self.replaced.add(name)
 
+    def _due_audits(self) -> list[DeepWatch]:
+        samples = self.codec.samples.values()
+        inner = (one.watch for one in samples if not (one.is_edited or one.is_filled_by_fetches))
+        return [*self._audits.values(), *filter(None, inner)]
+
     def _is_written(self, name: str, value: Any) -> bool:
         """Return True if there is a change that the summaries have missed."""
+        if name in self.codec.samples and self.codec.samples[name].is_edited:
+            return True
         if (audit := self._audits.get(name)) is None:
             return name in self._whole and self.codec.is_rearranged(name, value)
-        if not audit.is_affordable(_FREE_AUDIT_S):
-            return False
-        audit.scan()
         return bool(audit.written)
+
+    def probe_samples(self, dataset: Any) -> None:
+        """Have `note_fetch` find out whether this dataset's first fetch writes into samples."""
+        if id(dataset) not in self._probed:
+            self._probed.add(id(dataset))
+            self._probes = {
+                name: samples.unwritten_watch()
+                for name, samples in self.codec.samples.items()
+                if samples.watch is not None and not samples.is_filled_by_fetches
+            }
 
     def forget_reset(self, attributes: Mapping[str, Any]) -> None:
         """Forget the changes of buffers that are empty again, and of handles that are None again.
@@ -202,6 +250,10 @@ class AttributeHistory:
         Returns:
             The scalars that it has changed, and whether it has replaced another object.
         """
+        while self._probes:
+            name, probe = self._probes.popitem()
+            probe.scan()
+            self.codec.samples[name].is_filled_by_fetches = bool(probe.written)
         scalars, has_loaded, has_opened = [], False, False
         for name, (value, length, first) in marks_of(attributes).items():
             if name in self._ignored:

@@ -15,7 +15,8 @@ After a restart, this happens to an attribute that was left out:
 
 - The script fills a cache again, and `CacheCheck` tests that it gets the same entries.
 - The script loads a shard again, which also sets the attributes that change only along with it.
-- A DataLoader worker rebuilds its large data by loading the epoch from its start (`lacks_data`).
+- Loading the epoch from its start rebuilds the counters beside a shard, and a DataLoader worker's
+  large data (`is_built_since`). That works if they had not changed before the epoch.
 - Any other attribute is compared with a saved fingerprint, and named if it differs. The restart
   stops if no fetch can bring it back. That holds for a table whose entries change, and for
   data or a transform that the script itself had changed.
@@ -30,7 +31,8 @@ import copy
 import os
 import weakref
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from enum import Enum, auto
 from pathlib import PurePath
 from typing import Any
@@ -55,7 +57,8 @@ from unbroken.data.attribute_history import (
 )
 from unbroken.data.caches import CacheCheck
 from unbroken.data.fetch_watch import observe_fetches
-from unbroken.data.own_state import has_own_state
+from unbroken.data.loader_graph import objects_below
+from unbroken.data.own_state import has_own_state, is_library_stream
 from unbroken.data.summaries import fingerprint, is_collection, sample_fingerprint
 from unbroken.state.discovery import library_data
 from unbroken.state.discovery.origins import is_library_class
@@ -163,7 +166,7 @@ class DatasetState:
 
     Call `read` for a snapshot, `write` to restore it, and `compare` to learn what is still missing.
 
-    An object with its own `state_dict` decides itself what is saved.
+    An object with its own `state_dict` is left to that, and to `SettingsBesideState`.
 
     Args:
         members: The objects that a `LoaderGraph` has found, by their key.
@@ -188,7 +191,7 @@ class DatasetState:
         self._fetches = fetches
         self._is_worker = fetches is Fetches.IN_THIS_WORKER
         self._is_stream = is_stream
-        self._objects = {key: owner for key, owner in members.items() if is_watched(owner)}
+        self._objects = {key: owner for key, owner in members.items() if self._watches(owner)}
         self._histories = {key: self._history_of(owner) for key, owner in self._objects.items()}
         self.has_objects = bool(self._objects)
 
@@ -201,6 +204,7 @@ class DatasetState:
         self._num_fetches: Counter[int] = Counter()
         self._marks: dict[str, dict[str, Mark]] = {}
         self._summaries: Attributes = {}
+        self._expects_edits = False
         if self._fetching and fetches is Fetches.HERE:
             observe_fetches(self)
 
@@ -217,6 +221,16 @@ class DatasetState:
             for key, owner in self._fetching.items()
             if is_searched
         }
+        # Each scan reads all samples. A fetch has no dataset yet while a stream's `__iter__` runs.
+        if is_searched and dataset is not None and self._is_below(dataset):
+            for key in self._fetching:
+                self._histories[key].probe_samples(dataset)
+
+    def _is_below(self, dataset: Any) -> bool:
+        """Return True if this dataset is, or holds, one of the objects."""
+        if not any(history.codec.samples for history in self._histories.values()):
+            return False
+        return not set(map(id, self._objects.values())).isdisjoint(map(id, objects_below(dataset)))
 
     def end_fetch(self) -> None:
         """Record what the fetch has changed, and check the caches that it has filled."""
@@ -243,6 +257,10 @@ class DatasetState:
         for key, owner in self._objects.items():
             self._histories[key].forget_reset(vars(owner))
 
+    def expect_edits(self) -> None:
+        """Have the next `read` search large values too. Call after the script's turn."""
+        self._expects_edits = True
+
     @property
     def has_large_state(self) -> bool:
         """Whether fetches change a large value that is saved, such as an array of visits."""
@@ -260,14 +278,17 @@ class DatasetState:
 
         `earlier` is a result of `copy_attributes`, whose values are returned instead of live ones.
         """
+        if not self.has_objects:
+            return b""
         sources = earlier or {key: vars(owner) for key, owner in self._objects.items()}
         if earlier is None:
             for key, history in self._histories.items():
-                history.find_changes(sources[key])
+                history.find_changes(sources[key], expects_edits=self._expects_edits)
+            self._expects_edits = False
         encoded = {
             (key, name): self._encode(key, name, sources[key].get(name, ABSENT))
-            for key, history in self._histories.items()
-            for name in sorted(history.changed)
+            for key in self._histories
+            for name in sorted(self._changed(key))
         }
         # A snapshot before the restart's first fetch passes the check on.
         unchecked = {
@@ -276,10 +297,17 @@ class DatasetState:
             for name, digest in history.expected.items()
             if not history.at_opening
         }
-        if not encoded and not unchecked:
+        filled = [
+            (key, name)
+            for key, history in self._histories.items()
+            for name, samples in history.codec.samples.items()
+            if samples.is_filled_by_fetches and name not in history.fetched
+        ]
+        if not (encoded or unchecked or filled):
             return b""
 
-        stored: dict[str, Any] = {"reopened": unchecked} if unchecked else {}
+        found = {"reopened": unchecked, "filled": filled}
+        stored: dict[str, Any] = {key: value for key, value in found.items() if value}
         outcomes = self._outcomes(encoded)
         for (key, name), outcome in outcomes.items():
             history, live = self._histories[key], vars(self._objects[key])
@@ -293,7 +321,8 @@ class DatasetState:
                 stored.setdefault("fingerprints", {})[key, name] = digest
                 if self._is_needed(key, name):
                     stored.setdefault("needed", []).append((key, name))
-                if self._is_worker and _is_private_data(name, live.get(name)):
+                is_counter = name in history.counters and type(live.get(name)) in SCALARS
+                if is_counter or (self._is_worker and _is_private_data(name, live.get(name))):
                     stored["lacks_data"] = True
             elif outcome is _Outcome.REOPENED:
                 stored.setdefault("reopened", {})[key, name] = fingerprint(live[name], MAX_BYTES)
@@ -342,6 +371,7 @@ class DatasetState:
             if key in self._histories:
                 self._histories[key].expected[name] = digest
         self.losses.add(name for name in stale if not self._checks_as_cache(*name, stored))
+        self.losses.add(stored.get("filled", ()))
 
     def compare(self, saved: bytes, *, has_gone_on: bool = False) -> None:
         """Add to `losses` what differs from its fingerprint in a result of `read`.
@@ -368,6 +398,12 @@ class DatasetState:
         needed = [name for name in lost if name in stored.get("needed", ())]
         self.losses.add_certain(needed)
         self.losses.add(set(lost) - set(needed))
+
+    def _watches(self, owner: Any) -> bool:
+        return is_watched(owner)
+
+    def _changed(self, key: str) -> set[str]:
+        return self._histories[key].changed
 
     def _is_needed(self, key: str, name: str) -> bool:
         """Return True for an attribute that is left out, and that no fetch brings back."""
@@ -425,8 +461,9 @@ class DatasetState:
         is_limited = self._is_fetched(key, name) and not is_state
         max_bytes = MAX_BYTES if is_limited else MAX_SCRIPT_BYTES
         data = None
-        if self._is_small(value, max_bytes):
-            codec = self._histories[key].codec
+        codec = self._histories[key].codec
+        edited_bytes = codec.samples[name].edited_bytes() if name in codec.samples else 0
+        if self._is_small(value, max_bytes - int(edited_bytes)):
             data = encode(value) if self._is_fetched(key, name) else codec.encode(name, value)
         # The estimate misses a few large entries among many empty ones.
         if data is None or len(data) > 4 * max_bytes:
@@ -610,9 +647,44 @@ class DatasetState:
         return not check.has_failed
 
 
-def lacks_data(saved: bytes) -> bool:
-    """Return True if a worker's result of `DatasetState.read` leaves out data that is no cache."""
-    return bool(saved) and "lacks_data" in decode(saved)
+class SettingsBesideState(DatasetState):
+    """Saves the small public attributes that the script sets in objects with a `state_dict`.
+
+    A dataset's `state_dict` usually has its position, but not the `mask_prob` that a callback has
+    lowered. What fetches change is left to that method. Call `write` after `load_state_dict`.
+    """
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Wrap the calls of `load_state_dict`. What they change is left to them from then on."""
+        watched = [(self._histories[key], vars(owner)) for key, owner in self._objects.items()]
+        before = [history.summaries(live) for history, live in watched]
+        yield
+        for (history, live), old in zip(watched, before, strict=True):
+            now = history.summaries(live)
+            history.fetched.update(name for name in now if now[name] != old.get(name, ABSENT))
+
+    def _watches(self, owner: Any) -> bool:
+        kind: Any = type(owner)
+        return has_own_state(owner) and not is_library_class(kind) and not is_library_stream(kind)
+
+    def _changed(self, key: str) -> set[str]:
+        history, live = self._histories[key], vars(self._objects[key])
+        public = (name for name in history.changed - history.fetched if name[0] != "_")
+        return {name for name in public if self._is_small(live.get(name))}
+
+
+def is_built_since(now: Iterable[bytes], at_start: Iterable[bytes]) -> bool:
+    """Return True if a restart must load the epoch again, for data that its fetches have built.
+
+    The arguments are results of `DatasetState.read`, one for each copy of the dataset.
+    """
+    lacks_now, lacked = (
+        any("lacks_data" in decode(saved) for saved in one if saved) for one in (now, at_start)
+    )
+    if lacks_now and not lacked:
+        logger.info("Loading this epoch's batches again, to rebuild the dataset's state.")
+    return lacks_now and not lacked
 
 
 def _is_private_data(name: str, value: Any) -> bool:
@@ -688,6 +760,7 @@ def _put(
     elif encode(target) == data:
         live[name] = target
     else:
-        value = codec.decode(data, live.get(name))
+        value = codec.decode(name, data, live.get(name))
         put = library_data.fill if is_opaque_data(value) else fill
-        live[name] = put(target, value) if type(target) is type(value) else value
+        is_filled = type(target) is type(value) and target is not value
+        live[name] = put(target, value) if is_filled else value

@@ -28,6 +28,7 @@ from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.leaving import leave_request
 from unbroken.data.draw_log import DrawLog
 from unbroken.data.positioned import STREAM, PositionedLoader, other_samples, with_live_host
+from unbroken.data.sampler_wrapper import Wrapper
 from unbroken.data.workers import ResumableWorkers, needs_epoch_start
 from unbroken.state.packing import decode, encode
 from unbroken.state.rng import HostRngState, RngState
@@ -93,6 +94,9 @@ class FrameworkLoader(PositionedLoader):
             if self._batches is None:
                 self._stream = _StreamCheck(other_samples(base), digest_of)
                 self._workers.on_batch = self._stream.fetched
+        elif self._batches is None:
+            self._stream = _StreamCheck(other_samples(base), digest_of)
+            self._stream.observe(base)
         if self._workers is not None and self.inexact != STREAM:
             self.inexact = "" if getattr(base, "in_order", True) else UNORDERED
 
@@ -153,7 +157,7 @@ class FrameworkLoader(PositionedLoader):
     ) -> None:
         self._restored = None
         self._drop_first_iterator(number)
-        position = 0 if self._reads_again else skip
+        position = 0 if self._reads_again or self.needs_epoch_start(saved) else skip
         if self._workers is not None:
             position = self._enter_workers(
                 self._workers, self._saved_workers(saved, number), position
@@ -198,7 +202,7 @@ class FrameworkLoader(PositionedLoader):
 
     def remove(self) -> None:
         super().remove()
-        for hook in (self._workers, self._fetches):
+        for hook in (self._workers, self._fetches, self._stream):
             if hook is not None:
                 hook.remove()
 
@@ -359,12 +363,38 @@ class _StreamCheck:
         self._finding = finding
         self._digest_of = digest_of
         self.mismatch: list[Finding] = []
+        self._loader: Any = None
         self.begin()
+
+    def observe(self, loader: Any) -> None:
+        """Take the batches from a loader of torchdata, which has no `ResumableWorkers`."""
+        self._loader = loader
+        vars(loader)["_get_iterator"] = self._get_iterator
+        if loader._iterator is not None:  # Accelerate has made the first one already
+            loader._iterator = _Observed(loader._iterator, self._fetch)
+
+    def remove(self) -> None:
+        """Undo `observe`. Idempotent."""
+        if (
+            self._loader is not None
+            and vars(self._loader).get("_get_iterator") == self._get_iterator
+        ):
+            del vars(self._loader)["_get_iterator"]
+
+    def _get_iterator(self) -> Any:
+        return _Observed(type(self._loader)._get_iterator(self._loader), self._fetch)
+
+    def _fetch(self, batches: Iterator[Any]) -> Any:
+        batch = next(batches)
+        self._reader = self._reader or id(batches)
+        if id(batches) == self._reader:  # an evaluation may read the loader too
+            self.fetched(batch)
+        return batch
 
     def begin(self, expected: Sequence[str] = ()) -> None:
         """Start an epoch. `expected` are the `digests` of its first attempt."""
         self._expected = expected
-        self._count = 0
+        self._count = self._reader = 0
         self.digests: list[str] = []
 
     def fetched(self, batch: Any) -> None:
@@ -375,15 +405,12 @@ class _StreamCheck:
                 self.mismatch = [self._finding]
 
 
-class _Observed:
+class _Observed(Wrapper):
     """Stands in for a DataLoader's iterator, and fetches through a function."""
 
     def __init__(self, inner: Any, fetch: Callable[[Any], Any]) -> None:
         self._inner = inner
         self._fetch = fetch
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_inner"), name)
 
     def __iter__(self) -> _Observed:
         return self

@@ -175,7 +175,7 @@ class LoaderGraph(ObjectGraph):
     def _parts(self, value: Any) -> Iterator[tuple[Any, Any]]:
         if _is_container(value):
             yield from (
-                (number, item) for number, item in enumerate(_items_of(value)) if _may_draw(item)
+                (number, item) for number, item in enumerate(_items_of(value)) if may_draw(item)
             )
             return
         if self._is_closed(value):
@@ -230,10 +230,10 @@ def _drawing_parts(name: str, value: Any) -> list[tuple[str, Any]]:
     if type(value) in (dict, list, tuple) and len(value) <= MAX_MEMBERS:
         items = value.items() if type(value) is dict else enumerate(value)
         found = [(name + label_of(key, place), one) for place, (key, one) in enumerate(items)]
-    return [(path, one) for path, one in found if _may_draw(one)]
+    return [(path, one) for path, one in found if may_draw(one)]
 
 
-def _may_draw(value: Any) -> bool:
+def may_draw(value: Any) -> bool:
     """Return True for a generator, a dataset or a transform.
 
     Any other item of a long container is a sample.
@@ -249,5 +249,5 @@ def _is_sample(value: Any, depth: int = 0) -> bool:
     if not _is_container(value) or depth == _MAX_SAMPLE_DEPTH:
         return kind_of(value) in _LEAVES
     if len(value) > MAX_MEMBERS:
-        return not _may_draw(next(iter(_items_of(value))))
+        return not may_draw(next(iter(_items_of(value))))
     return all(_is_sample(item, depth + 1) for item in _items_of(value))

@@ -21,7 +21,7 @@ from typing import Any
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from unbroken.core.errors import SaveWarning
-from unbroken.data.dataset_state import DatasetState, Fetches
+from unbroken.data.dataset_state import DatasetState, Fetches, SettingsBesideState
 from unbroken.data.loader_graph import LoaderGraph, objects_below
 from unbroken.data.own_state import has_own_state, read_own_state, write_own_states
 from unbroken.state.discovery.origins import is_library_class
@@ -66,6 +66,8 @@ class OrderState:
             Fetches.HERE if isinstance(base, DataLoader) else Fetches.UNSEEN,
             is_stream=isinstance(self._dataset, IterableDataset),
         )
+        is_seen = isinstance(base, DataLoader) and not is_copied
+        self._settings = SettingsBesideState(sources.members if is_seen else {})
         self._objects = self.samplers | _of_data(sources.members)
         self._other_generators = samplers.other_generators() | _of_data(sources.other_generators())
         for path in samplers.unsearched + sources.unsearched:
@@ -132,6 +134,8 @@ class OrderState:
         state = self._generators() | self._own_states(self._objects) | {"attributes": attributes}
         if shared := {path: number.value for path, number in self._shared_numbers()}:
             state["shared"] = shared
+        if settings := self._settings.read():
+            state["settings"] = settings
         return state | ({"dataset": dataset} if (dataset := self.dataset.read()) else {})
 
     def read_generators(self) -> dict[str, Any]:
@@ -240,9 +244,16 @@ class OrderState:
             for key, state in saved.get("state_dicts", {}).items()
             if not (is_resplit and key in self.samplers)
         }
-        write_own_states(
-            [(owner, states[key]) for key, owner in self._stateful.items() if key in states]
-        )
+        with self._settings.loading():
+            write_own_states(
+                [(owner, states[key]) for key, owner in self._stateful.items() if key in states]
+            )
+        if "attributes" in saved:
+            self.write_settings(saved, is_resplit=is_resplit)
+
+    def write_settings(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
+        """Restore only the `SettingsBesideState` of a result of `read`."""
+        self._settings.write(saved.get("settings", b""), only_scalars=is_resplit)
 
     def _write_attributes(
         self,

@@ -31,6 +31,11 @@ def has_own_state(owner: Any) -> bool:
         return False
 
 
+def is_library_stream(kind: type) -> bool:
+    """Return True for the stream of a library such as `datasets`, and for its subclasses."""
+    return any(base.__module__.startswith(_STREAM_PACKAGES) for base in kind.__mro__)
+
+
 def read_own_state(owner: Any) -> dict[str, Any]:
     """Return a copy of the object's state.
 

@@ -200,7 +200,7 @@ class PlainLoader:
 
         It skips the others without loading them.
         """
-        if not self._position.can_skip:
+        if not self._position.can_skip or self._position.needs_epoch_start(self._saved):
             return done
         if self._workers is None:
             return 0
@@ -294,6 +294,7 @@ class PlainLoader:
     def end_epoch(self) -> None:
         """Account for batches that were prefetched before a `break`."""
         self._is_inside_epoch = False
+        self._position.expect_edits()
         if self._workers is not None:
             self._workers.drain()
             self._at_epoch_start = dict(self._workers.states.latest)

@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
 from unbroken.core.options.permissions import Permission
+from unbroken.data.dataset_state import is_built_since
 from unbroken.data.epoch_counters import EpochCounters
 from unbroken.data.epoch_order import size_of
 from unbroken.data.failed import tolerant_iterator
@@ -92,6 +93,11 @@ class PositionedLoader:
         _put(self._loader, self._name, self._batches)
 
     @property
+    def base(self) -> Any:
+        """The loader without Accelerate's wrapper."""
+        return self._loader
+
+    @property
     def can_skip(self) -> bool:
         """Whether batches can be skipped without loading them."""
         return self._batches is not None
@@ -135,6 +141,16 @@ class PositionedLoader:
     def leave_generators(self, is_saved: Callable[[Any], object]) -> None:
         """Stop saving the generators in globals, closures and containers that the caller saves."""
         self._order.leave_generators(is_saved)
+
+    def expect_edits(self) -> None:
+        """Have the next `state` search all of the dataset, because an epoch's hooks have run."""
+        self._order.dataset.expect_edits()
+
+    def needs_epoch_start(self, saved: Mapping[str, Any]) -> bool:
+        """Return True if only the epoch's fetches bring back the dataset of this process."""
+        if not self._is_replayed(saved):
+            return False
+        return is_built_since([_dataset_of(saved)], [saved["trace"]["start"].get("dataset", b"")])
 
     def state(self) -> dict[str, Any]:
         """Return what `enter` needs to resume this epoch, and `begin` to start the next one."""
@@ -244,6 +260,7 @@ class PositionedLoader:
             self.restore(saved)
         self._order.dataset.compare(self._restored_dataset, has_gone_on=True)
         self._restored_dataset = b""
+        self.expect_edits()
         self._at_pass = {"streams": streams.read(), "generators": self._read_generators()}
         if epochs := self._epochs.begin():
             self._at_pass["epochs"] = epochs

@@ -76,11 +76,14 @@ class _Unhashed(Struct):
 class _WithState:
     """A batch iterator that forwards `state_dict` and `load_state_dict` to the wrapped sampler's
     iterator, because torchdata puts that state into the script's checkpoints.
+
+    It adds a loaded state to `loaded`, because a replay makes another iterator.
     """
 
-    def __init__(self, batches: Iterator[Any], inner: Callable[[], Any]) -> None:
+    def __init__(self, batches: Iterator[Any], inner: Callable[[], Any], loaded: list[Any]) -> None:
         self._batches = batches
         self._inner = inner
+        self._loaded = loaded
 
     def __iter__(self) -> _WithState:
         return self
@@ -92,10 +95,11 @@ class _WithState:
         return self._inner().state_dict()
 
     def load_state_dict(self, state: Any) -> None:
+        self._loaded.append(state)
         self._inner().load_state_dict(state)
 
 
-class PositionedBatches(SamplerWrapper, BatchSampler):
+class PositionedBatches(SamplerWrapper):
     """Replaces a loader's batch sampler, and records what is needed to replay the current epoch.
 
     Args:
@@ -115,7 +119,8 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
         """
         self.shows_state = False
         """Whether iterators expose the `state_dict` of the wrapped sampler's iterator."""
-        self._replayed: Iterator[Any] | None = None
+        self._replayed: Any = None
+        self._loaded: list[Any] = []
         self._globals = HostRngState()
         self._is_custom = any(
             not type(one).__module__.startswith(("torch.", "accelerate."))
@@ -145,11 +150,14 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
 
         # Call iter() now, as the loader would: some samplers draw their order in it.
         inner = iter(self._inner)
-        batches = self._iterate(inner, start, self._order.read_numbers())
+        loaded: list[Any] = []
+        batches = self._iterate(inner, start, self._order.read_numbers(), loaded)
         if not self.shows_state or not hasattr(inner, "state_dict"):
             return batches
         return _WithState(
-            batches, lambda: self._replayed if start and self._replayed is not None else inner
+            batches,
+            lambda: self._replayed if start and self._replayed is not None else inner,
+            loaded,
         )
 
     def expect(self, epoch: int, skip: int, replay: Mapping[str, Any] | None = None) -> None:
@@ -185,7 +193,7 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
             self._owed_dataset = None
 
     def _iterate(
-        self, batches: Iterator[Any], start: dict[str, Any], numbers: Numbers
+        self, batches: Iterator[Any], start: dict[str, Any], numbers: Numbers, loaded: list[Any]
     ) -> Iterator[Any]:
         # Whether this is the training loop's iterator is decided at the first batch, because a
         # DataLoader with workers makes an iterator that it never advances.
@@ -196,7 +204,7 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
                 yield batch
             return
 
-        self._expected = None
+        self._expected, self._loaded = None, loaded
         # After its own checkpoint, Lightning calls set_epoch() between iter() and the first batch.
         self._is_disturbed |= numbers != self._order.read_numbers()
         first = self._with_globals(self._order.read_generators())
@@ -243,6 +251,8 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
     def _before_fetch(self, number: int, indices: Any) -> None:
         """Make the random numbers of a fetch repeatable, by recording the global generators."""
         latest = self.trace.get("fetch")
+        if latest is not None and number < latest["number"]:  # a restart loads the epoch again
+            return
         was_fetched_ahead = latest is not None and latest["number"] == number  # before the restart
         if was_fetched_ahead:
             self._globals.write(self.trace["fetch"]["streams"])
@@ -327,7 +337,10 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
         # A sampler draws its order in iter() or at the first batch, and the loader draws a seed
         # between the two.
         self._write(trace["start"])
-        batches = self._replayed = iter(self._inner)
+        self._replayed = iter(self._inner)
+        batches = self._replayed
+        for state in self._loaded:
+            batches.load_state_dict(state)
         self._write(trace["first"])
 
         latest = None
@@ -336,6 +349,8 @@ class PositionedBatches(SamplerWrapper, BatchSampler):
             if number == trace["count"] - 1 and "dataset" in saved["order"]:
                 self._order.dataset.write(trace.get("dataset", b""))
                 self._owed_dataset = saved["order"]["dataset"]
+            if number == trace["count"] - 1:  # a fetch ahead of training follows
+                self._order.write_settings(saved["order"])
             batch = next(batches, _END)
             self._after_draw = self._numbers()
             self._order.write_numbers(trace.get("assigned", {}).get(number + 1, {}))

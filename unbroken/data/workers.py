@@ -35,12 +35,13 @@ from unbroken.data.dataset_state import (
     Fetches,
     Losses,
     announce_left,
-    lacks_data,
+    is_built_since,
 )
 from unbroken.data.failed import FailedBatch, tolerate_in_worker
 from unbroken.data.fetch_watch import begin_noting_files
 from unbroken.data.loader_graph import LoaderGraph
 from unbroken.data.order_state import OrderState
+from unbroken.data.sampler_wrapper import Wrapper
 from unbroken.data.source import WorkerStart, end_workers
 from unbroken.data.worker_copies import Assigned, WorkerCopies
 from unbroken.patching import table as declared
@@ -219,23 +220,20 @@ class WorkerStates:
 
 
 def needs_epoch_start(states: Mapping[int, bytes], at_start: Mapping[int, bytes]) -> bool:
-    """Return True if a restart must load the epoch again, to bring back its workers' large data.
+    """Return True if a restart must load the epoch again, for what its workers have built.
 
     Args:
         states: The workers' states where the restart would begin to load.
         at_start: Those at the start of the epoch.
     """
-    now, then = (any(map(lacks_data, _datasets_of(one))) for one in (states, at_start))
-    if now and not then:
-        logger.info("Loading this epoch's batches again, to rebuild large data in the workers.")
-    return now and not then
+    return is_built_since(_datasets_of(states), _datasets_of(at_start))
 
 
 def _datasets_of(states: Mapping[int, bytes]) -> list[bytes]:
     return [decode(state).get("dataset", b"") for state in states.values() if state]
 
 
-class _Batches:
+class _Batches(Wrapper):
     """Stands in for a DataLoader's iterator.
 
     Yields plain batches, and writes the workers' generators to `states`.
@@ -252,9 +250,6 @@ class _Batches:
         # This keeps `inner` out of garbage cycles, where its queues would close first and torch
         # would wait 5 s for each worker.
         weakref.finalize(self, _end_own_workers, inner, os.getpid())
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_inner"), name)
 
     def __iter__(self) -> _Batches:
         return self

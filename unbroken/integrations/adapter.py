@@ -53,7 +53,7 @@ from unbroken.data.batch_size import num_samples
 from unbroken.data.failed import loaded
 from unbroken.data.kept_batch import KeptBatch
 from unbroken.data.split import SplitChange
-from unbroken.integrations.hook_changes import require_steppers
+from unbroken.integrations.hook_changes import require_replacements, scheduler_changes
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.leaving_loops import NextOwnSave, watch_next_save
 from unbroken.integrations.library_changes import fits_libraries, live_objects
@@ -430,11 +430,11 @@ class Adapter:
             return
 
         if order.undo() and self.is_resumed:
-            self.load_rank_state(self.own_loop.rank_state)
+            self._load_whole_rank_state()
         self._described.on_rewind()
 
         # Only now do the objects exist that the hooks create.
-        self.own_loop.settle()
+        order.settle()
         order.restore_other_loaders()
 
         # The generators come last, because all of the above may draw from them.
@@ -460,7 +460,8 @@ class Adapter:
         if not self.loop_phase.has_started:
             self.rewind()
             if self.is_resumed and self.own_loop.is_trained:
-                require_steppers(self.own_loop.rank_state)
+                lacks_collate = self.resume_order.lacks_collate
+                require_replacements(self.own_loop.rank_state, lacks_collate=lacks_collate)
             self.loop_phase = LoopPhase.BETWEEN_STEPS
             self.own_loop.enter()
 
@@ -675,6 +676,7 @@ class Adapter:
             self._require_fit(live_objects(*given))
             if self.is_unfit:
                 return
+        self._schedulers = scheduler_changes(_by_key(setup.scheduler, "scheduler"))
         order = self.resume_order
         if setup.seed is not None:
             self.run_options.setdefault("seed", setup.seed)
@@ -746,7 +748,7 @@ class Adapter:
         given = self._described.discovery()
         in_loader = self.resume_order.loader.member_ids() if self.resume_order.has_loader else set()
         return given._replace(
-            objects={**self.holds(), **given.objects},
+            objects={**self.holds(), **given.objects, "train loader": self.resume_order.assigned},
             ignored_ids={id(self), *in_loader, *given.ignored_ids},
         )
 
@@ -755,14 +757,20 @@ class Adapter:
         state = self.resume_order.state() | own
         if self._pending is not None:
             state["pending"] = self._pending
+        if settings := self._schedulers.state():
+            state["schedulers"] = settings
         return state
+
+    def _load_whole_rank_state(self) -> None:
+        self._schedulers.restore(self.own_loop.rank_state.get("schedulers", {}))
+        self.load_rank_state(self.own_loop.rank_state)
 
     def _resume(self, setup: TrainingSetup) -> None:
         """Finish a restore, and prepare for `rewind`."""
         loop = self.own_loop
         loop.restore_errors.note_missing_hooks()
         self.expect_rewind()
-        self.load_rank_state(loop.rank_state)
+        self._load_whole_rank_state()
         self.resume_order.restore_other_loaders()
         self.resume_order.restore_generators()  # a loader may draw a seed when it gets its state
         if loop.is_trained and loop.state.has_stages and setup.stages is None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Mapping
 from typing import Any
 
 from unbroken.core.interpreter.restore_parts import restore_value
+from unbroken.state.discovery.origins import is_from_project
 
 _SETTINGS = (type(None), bool, int, float, str)
 
@@ -34,7 +35,7 @@ class HookChanges:
         self._initial = [
             (label, name, value)
             for label, owner in owners.items()
-            for name, value in vars(owner).items()
+            for name, value in (vars(type(owner)) | vars(owner)).items()
             if type(value) in _SETTINGS and name[0] != "_" and name not in left_out
         ]
         self._steppers = steppers
@@ -42,6 +43,8 @@ class HookChanges:
 
     def state(self) -> dict[str, Any]:
         """Return the entries of the rank's state. There are none if nothing has changed."""
+        if not self._owners:
+            return {}
         settings = {
             f"{label}.{name}": value
             for label, name, initial in self._initial
@@ -64,9 +67,20 @@ class HookChanges:
                 vars(self._owners[label])[name] = saved["changed_settings"][path]
 
 
-def require_steppers(saved: Mapping[str, Any]) -> None:
-    """Stop a restart that would train on without a replaced optimizer or scheduler."""
-    for name in saved.get("replaced_steppers", ()):
+def scheduler_changes(schedulers: Mapping[str, Any]) -> HookChanges:
+    """Follow the schedulers whose `state_dict` is the script's own, and may leave out a setting."""
+    owners = {
+        key: one
+        for key, given in schedulers.items()
+        for one in (getattr(given, "scheduler", None), given)  # Accelerate wraps a scheduler
+        if is_from_project(getattr(type(one), "state_dict", object))
+    }
+    return HookChanges(owners, (), dict)
+
+
+def require_replacements(saved: Mapping[str, Any], *, lacks_collate: bool) -> None:
+    """Stop a restart that would train on without a replaced optimizer, scheduler or collator."""
+    for name in [*saved.get("replaced_steppers", ()), *["collate_fn"] * lacks_collate]:
         restore_value(f"the {name} that training has put in place", _lacks_state)
 
 

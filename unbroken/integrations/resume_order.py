@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import torch.distributed as dist
@@ -43,6 +44,8 @@ class ResumeOrder:
 
     Attributes:
         evaluation: The other loaders, whose workers are resumed too.
+        assigned: Has the `collate_fn` that training has given the loader, or None. The search for
+            held state begins here too, because it does not look into loaders.
         is_replaying: Whether the loader is repeating the start of an epoch. Nothing else may set
             the generators until `after_fetch`.
     """
@@ -51,7 +54,7 @@ class ResumeOrder:
         self.evaluation = EvaluationLoaders()
         self.is_replaying = False
         self._loader: FrameworkLoader | None = None
-        self._may_skip = False
+        self._may_skip = self._is_connected = self._needs_collate = False
         self._restored_rng: dict[str, Any] = {}
         self._remembered: Rewind | None = None
         self._is_unplaced = False
@@ -59,10 +62,11 @@ class ResumeOrder:
         positioned yet.
         """
         self._moved_position: Mapping[str, Any] | None = None
+        self.assigned = SimpleNamespace(collate_fn=None)
 
     def connect(self, loop: OwnLoop, batches_per_step: int = 1) -> None:
         """Call once the run is open. `batches_per_step` counts those of all ranks."""
-        self._loop = loop
+        self._loop, self._is_connected = loop, True
         self._accumulation = max(1, batches_per_step // loop.session.exchange.world_size)
         self._may_skip = loop.may_skip
         self._tolerate_errors()
@@ -113,9 +117,36 @@ class ResumeOrder:
         """Return the loaders' part of the rank's state."""
         if self._loader is None:
             return self.evaluation.state()
-        return {
-            "place": self.saved_position() if self._is_unplaced else self._loader.state()
-        } | self.evaluation.state()
+        self._note_collate()
+        if self._is_connected and self._loop.state.is_thorough:
+            self._loader.expect_edits()
+        assigned = {} if self.assigned.collate_fn is None else {"has_other_collate": True}
+        return (
+            assigned
+            | {"place": self.saved_position() if self._is_unplaced else self._loader.state()}
+            | self.evaluation.state()
+        )
+
+    def settle(self) -> None:
+        """Restore the held state, and with it the loader's `collate_fn`."""
+        self._note_collate()
+        self._loop.settle()
+        if self.assigned.collate_fn is not None:
+            self.loader.base.collate_fn = self.assigned.collate_fn
+        self._needs_collate = self._loop.is_resumed and "has_other_collate" in self._loop.rank_state
+
+    @property
+    def lacks_collate(self) -> bool:
+        """Whether the snapshot's loader had a `collate_fn` that `settle` and the hooks have not
+        brought back, such as a closure.
+        """
+        self._note_collate()
+        return self._needs_collate and self.assigned.collate_fn is None
+
+    def _note_collate(self) -> None:
+        if self._loader is not None:
+            collate = getattr(self._loader.base, "collate_fn", None)
+            self.assigned.collate_fn = None if collate is self._first_collate else collate
 
     def postpone(self) -> None:
         """Let training go on before the loader is positioned.
@@ -149,6 +180,8 @@ class ResumeOrder:
             previous.remove()
         rank = dist.get_rank() if dist.is_initialized() else 0
         self._loader = FrameworkLoader(loader, rank, previous, digest_of=content_digest)
+        self._first_collate = getattr(self._loader.base, "collate_fn", None)
+        self._needs_collate = False
         self._tolerate_errors()
 
     def _tolerate_errors(self) -> None:

@@ -542,8 +542,8 @@ LIGHTNING_LOOP = Declaration(
     Feature.RUN,
     "<trainer>.save_checkpoint <connector>.{resume_start,log_metrics} <loop>.{run,setup_data,"
     "_load_combined_loader_states,on_run_start,on_run_end,on_advance_start,on_advance_end,"
-    "advance,_on_before_fetch,_on_after_fetch,_should_check_val_fx} <callback>.file_exists "
-    "<fetcher>.{_start_profiler,_stop_profiler} "
+    "advance,_on_before_fetch,_on_after_fetch,_should_check_val_fx,_restarting} "
+    "<callback>.file_exists <fetcher>.{_start_profiler,_stop_profiler} "
     "{lightning.pytorch,pytorch_lightning}.Trainer.should_stop",
     "Follow the steps, validations and stops of Lightning's Trainer, position its data, and let "
     "a repeated step replace its own checkpoint.",

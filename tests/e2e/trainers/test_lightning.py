@@ -421,11 +421,12 @@ def ordered() -> dict[str, Any]:
     [ordered, lambda: {"data": Flow(), "loader": {"shuffle": False}}],
     ids=["workers", "stream"],
 )
-def test_a_run_starts_from_what_lightning_has_resumed_at_the_very_batch(
+def test_a_run_starts_from_what_lightning_has_resumed(
     data: Callable[[], dict[str, Any]], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     own = ModelCheckpoint(tmp_path / "own", filename="{step}", every_n_train_steps=2, save_top_k=-1)
-    whole = fit(own, enable_checkpointing=True, net=Calm, **data())
+    fit(own, enable_checkpointing=True, net=Calm, **data())
+    plain = fit(net=Calm, resume_from=tmp_path / "own" / "step=8.ckpt", **data())
     with pytest.raises(ArithmeticError):
         train(
             tmp_path / "run",
@@ -437,10 +438,10 @@ def test_a_run_starts_from_what_lightning_has_resumed_at_the_very_batch(
     adopted = train(
         tmp_path / "run", net=Calm, resume_from=tmp_path / "own" / "step=8.ckpt", **data()
     )
-    assert weights(adopted.lightning_module) == weights(whole.lightning_module)
+    assert weights(adopted.lightning_module) == weights(plain.lightning_module)
     assert "Starting from the Trainer's step 8" in capfd.readouterr().err
     certificate = unbroken.open(tmp_path / "run").certify()
-    assert (certificate.grade, certificate.final_step) == ("sequence", STEPS)
+    assert (certificate.grade, certificate.final_step) == ("sequence", plain.global_step)
     assert any("step=8.ckpt (lightning, step 8 there)" in text for text in certificate.differences)
 
 

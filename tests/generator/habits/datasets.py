@@ -199,17 +199,20 @@ habit(
         def __init__(self, rows):
             self.rows = rows
             self.files = [Path(str(number)) for number in range(len(rows))]
+            self.notes = [{"file": file, "sign": 1} for file in self.files]
             self.table = pd.DataFrame({"weight": [1.0] * len(rows)})
 
         def __len__(self):
             return len(self.rows)
 
         def __getitem__(self, index):
-            return self.rows[int(self.files[index].name)] * float(self.table.weight[index])
+            weight = self.notes[index]["sign"] * float(self.table.weight[index])
+            return self.rows[int(self.files[index].name)] * weight
     """,
     build="loader = torch.utils.data.DataLoader(weighted := Weighted(data), 8, shuffle=True)",
     epoch="""
     weighted.table.loc[epoch : epoch + 3, "weight"] = 0.5
+    weighted.notes[epoch % len(weighted)]["sign"] *= -1
     weighted.files.append(weighted.files.pop(0))
     """,
 )

@@ -1,9 +1,11 @@
 """A dataset that changes its attributes is resumed with them, or they are named."""
 
+import dataclasses
 import io
 import time
 import warnings
 from collections import OrderedDict
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,8 +13,9 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
 from tests.rigs.sources import one_ahead, stored_and_rebuilt
-from unbroken.data import dataset_state
+from unbroken.data import attribute_history, dataset_state
 from unbroken.data.framework import FrameworkLoader
+from unbroken.state.discovery.deep_watch import DeepWatch
 from unbroken.state.rng import RngState
 from unbroken.training.own_loops.batch_digest import content_digest
 
@@ -290,7 +293,8 @@ def test_what_cannot_be_saved_is_named(kind, name, fetch, monkeypatch):
 
 @pytest.mark.long
 def test_what_a_worker_cannot_save_is_named():
-    ((is_right, named),) = resumes(ReadsItsFile, iter, [2], num_workers=1)
+    options = {"num_workers": 1, "persistent_workers": True}
+    ((is_right, named),) = resumes(ReadsItsFile, iter, [BATCHES + 2], **options)
     assert not is_right
     assert "ReadsItsFile.position" in named
 
@@ -742,3 +746,210 @@ def test_a_worker_stops_encoding_a_growing_cache(monkeypatch):
         sent = state.read()
     assert sum(value is tokenizer.words for value in encoded) < 10
     assert len(sent) < 4096
+
+
+@dataclasses.dataclass
+class Sample:
+    name: str
+    label: int = 0
+
+
+class Relabels(Rows):
+    """Has more samples than are searched one by one."""
+
+    def __init__(self):
+        self.samples = [self.sample(number) for number in range(300)]
+
+    def sample(self, number):
+        return Sample(str(number))
+
+    def __getitem__(self, index):
+        return int(self.samples[index].name) + 1000 * self.samples[index].label
+
+    def after_epoch(self):
+        self.samples[3].label += 1
+
+
+class RelabelsAtEachStep(Relabels):
+    def after_step(self):
+        self.samples[self.samples[0].label % SIZE].label += 1
+        self.samples[0].label += 1
+
+
+class RelabelsAndShuffles(Relabels):
+    def after_epoch(self):
+        super().after_epoch()
+        self.samples.insert(0, self.samples.pop(SIZE - 1))
+
+
+class RelabelsByKey(Relabels):
+    def __init__(self):
+        self.samples = {number: self.sample(number) for number in range(300)}
+
+
+class RelabelsRecords(Rows):
+    def __init__(self):
+        self.samples = [{"path": Path(str(number)), "label": 0} for number in range(SIZE)]
+
+    def __getitem__(self, index):
+        return int(self.samples[index]["path"].name) + 1000 * self.samples[index]["label"]
+
+    def after_epoch(self):
+        self.samples[3]["label"] += 1
+
+
+class ShufflesSamplesOfThisProcess(RelabelsAndShuffles):
+    def sample(self, number):
+        sample = Sample(str(number))
+        sample.read_at, sample.copy = time.perf_counter(), Path(str(id(self)), str(number))
+        return sample
+
+
+@FETCHES
+@pytest.mark.parametrize(
+    "kind",
+    [
+        *(Relabels, RelabelsAtEachStep, RelabelsAndShuffles, RelabelsByKey, RelabelsRecords),
+        ShufflesSamplesOfThisProcess,
+    ],
+)
+def test_a_write_into_a_sample_object_is_restored(kind, fetch):
+    assert set(resumes(kind, fetch, [2, BATCHES, BATCHES + 1, 2 * BATCHES + 1])) == {(True, "")}
+
+
+@pytest.mark.long
+def test_workers_do_not_see_a_write_into_a_sample_before_their_next_epoch():
+    assert set(resumes(RelabelsAtEachStep, iter, [2, BATCHES + 2], num_workers=1)) == {(True, "")}
+
+
+def test_samples_in_another_order_get_no_edits():
+    class Reversed(Relabels):
+        def sample(self, number):
+            return Sample(str(first - number))
+
+    first = 300
+    _, checkpoints, _ = train(Reversed, iter)
+    first = 299
+    with pytest.raises(ValueError, match="begins with other samples"):
+        train(Reversed, iter, checkpoints[BATCHES + 1])
+
+
+def test_what_fetches_keep_in_a_sample_is_taken_for_a_cache():
+    class KeepsImages(RelabelsAndShuffles):
+        def __getitem__(self, index):
+            vars(self.samples[index]).setdefault("image", np.zeros(dataset_state.MAX_BYTES))
+            return int(self.samples[index].name)
+
+    plain, checkpoints, _ = train(KeepsImages, iter)
+    assert len(checkpoints[-1]["loader"]["order"]["dataset"]) < dataset_state.MAX_BYTES
+    seen, _, named = train(KeepsImages, iter, checkpoints[BATCHES])
+    assert seen == plain[BATCHES + 1 :]
+    assert named == "the restart has not restored KeepsImages.samples"
+
+
+@pytest.mark.parametrize("kind", [Relabels, EditsOneWeight])
+def test_an_edit_between_epochs_does_not_wait_for_the_occasional_audit(kind, monkeypatch):
+    monkeypatch.setattr(dataset_state, "MAX_BYTES", 1 << 10)
+    monkeypatch.setattr(attribute_history, "_budget", attribute_history._SearchBudget())
+    # Each scan takes 0.01 s of training time.
+    monkeypatch.setattr(DeepWatch, "is_affordable", lambda _, free_s: free_s >= 0.01)
+    assert set(resumes(kind, iter, [BATCHES + 1])) == {(True, "")}
+
+
+class ReadsItsShardsInTurn(Rows):
+    """Ignores the index."""
+
+    def __init__(self):
+        self.number, self.shard, self.place = -1, None, 5
+
+    def __getitem__(self, index):
+        if self.place == 5:
+            self.number, self.place = self.number + 1, 0
+            self.shard = np.full(dataset_state.MAX_BYTES, self.number)
+        self.place += 1
+        return 100 * int(self.shard[0]) + self.place + torch.rand(()).item()
+
+
+@FETCHES
+@WORKERS
+@pytest.mark.parametrize("kind", [ReadsItsFile, ReadsItsShardsInTurn])
+def test_counters_beside_a_shard_are_rebuilt_from_the_start_of_the_epoch(kind, fetch, num_workers):
+    steps = [2, 3] + [BATCHES + 2] * num_workers  # each epoch's workers begin anew
+    assert set(resumes(kind, fetch, steps, num_workers=num_workers)) == {(True, "")}
+
+
+class SavesItsPosition(Rows):
+    def __init__(self):
+        self.used, self.level = 0, 0
+
+    def __getitem__(self, index):
+        self.used += 1
+        return index + 100 * self.used + 10_000 * self.level
+
+    def after_epoch(self):
+        self.level += 1
+
+    def state_dict(self):
+        return {"used": self.used}
+
+    def load_state_dict(self, state):
+        self.used = state["used"]
+
+
+class StreamSavesItsPosition(IterableDataset, SavesItsPosition):
+    def __iter__(self):
+        return (SavesItsPosition.__getitem__(self, index) for index in range(SIZE))
+
+
+@FETCHES
+@pytest.mark.parametrize("kind", [SavesItsPosition, StreamSavesItsPosition])
+def test_a_setting_that_the_own_state_dict_leaves_out_is_restored(kind, fetch):
+    assert set(resumes(kind, fetch, [BATCHES, BATCHES + 1, 2 * BATCHES + 2])) == {(True, "")}
+
+
+class EditsAfterItsWorkersHaveStarted(Rows):
+    """Like a hook, which a restart calls again. Persistent workers see only the shared tensor."""
+
+    def __init__(self):
+        self.weights, self.options = np.zeros(SIZE), {"level": 0}
+        self.shared = torch.zeros(()).share_memory_()
+
+    def __getitem__(self, index):
+        return index + self.weights[index] + self.options["level"] + 100 * self.shared.item()
+
+    def before_epoch(self, epoch):
+        self.weights[:] = self.options["level"] = 10 * epoch
+        self.shared.fill_(epoch)
+
+
+@pytest.mark.long
+def test_persistent_workers_do_not_get_an_edit_that_the_first_ones_have_missed():
+    options = {"num_workers": 1, "persistent_workers": True}
+    found = resumes(EditsAfterItsWorkersHaveStarted, iter, [BATCHES + 1], **options)
+    assert set(found) == {(True, "")}
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+@pytest.mark.parametrize("is_seeded", [True, False])
+def test_the_stream_of_a_stateful_loader_with_workers_is_compared(is_seeded, monkeypatch):
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    class Shuffled(IterableDataset, Rows):
+        def __iter__(self):
+            return iter(np.random.default_rng(0 if is_seeded else None).random(SIZE).tolist())
+
+    monkeypatch.setitem(globals(), "DataLoader", StatefulDataLoader)
+    ((is_right, named),) = resumes(Shuffled, iter, [2], num_workers=1)
+    assert (is_right, "did not repeat its samples" in named) == (is_seeded, not is_seeded)
+
+
+@WORKERS
+@pytest.mark.parametrize("kind", [Counts, Pipeline])
+def test_isinstance_does_not_see_the_wrappers(kind, num_workers):
+    options = {} if kind is Pipeline else {"batch_sampler": [[0], [1]]}
+    loader = DataLoader(kind(), num_workers=num_workers, **options)
+    iterator_class, is_batch_sampler = type(iter(loader)), kind is Pipeline
+    FrameworkLoader(loader, 0, digest_of=content_digest).begin(0, RngState(0, torch.device("cpu")))
+    assert isinstance(iter(loader), iterator_class)
+    assert isinstance(loader.batch_sampler, torch.utils.data.BatchSampler) == is_batch_sampler

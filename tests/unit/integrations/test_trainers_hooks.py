@@ -147,6 +147,69 @@ def test_lightnings_settings_that_a_hook_has_changed_are_restored(tmp_path):
     )
 
 
+def halved(rows):
+    return torch.stack(rows) / 2
+
+
+class Collates(Module):
+    def on_train_epoch_start(self):
+        if self.current_epoch == 1:
+            self.trainer.train_dataloader.collate_fn = halved
+
+
+class CollatesByEpoch(Module):
+    def on_train_epoch_start(self):
+        epoch = self.current_epoch
+        self.trainer.train_dataloader.collate_fn = lambda rows: torch.stack(rows) / (1 + epoch)
+
+
+class ValidatesMore(Module):
+    """Each validation draws a seed for its loader."""
+
+    def on_train_epoch_start(self):
+        if self.current_epoch == 1:
+            self.trainer.val_check_batch = 1
+
+
+class Scaled(torch.optim.lr_scheduler.LRScheduler):
+    factor = 1.0
+
+    def get_lr(self):
+        return [self.factor * rate for rate in self.base_lrs]
+
+    def state_dict(self):
+        return {"last_epoch": self.last_epoch}
+
+
+class LowersItsSchedule(Module):
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), lr=0.01)
+        scheduler = Scaled(optimizer)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    def on_train_epoch_end(self):
+        self.lr_schedulers().factor /= 2
+
+
+@pytest.mark.parametrize("kind", [Collates, CollatesByEpoch, ValidatesMore, LowersItsSchedule])
+def test_what_a_hook_has_changed_about_loaders_and_schedulers_is_restored(tmp_path, kind):
+    with pytest.raises(Crash):
+        fit(kind, tmp_path, crash_in=10)
+    assert fit(kind, tmp_path) == fit(kind)
+
+
+def test_a_resume_stops_without_a_collate_function_that_it_cannot_make(tmp_path):
+    class Once(CollatesByEpoch):
+        def on_train_epoch_start(self):
+            if self.current_epoch == 1:
+                super().on_train_epoch_start()
+
+    with pytest.raises(Crash):
+        fit(Once, tmp_path, crash_in=11)
+    with pytest.raises(unbroken.Refused, match="collate_fn"):
+        fit(Once, tmp_path)
+
+
 class SwitchesOptimizer(Module):
     def on_train_epoch_start(self):
         if self.current_epoch == 1:

@@ -387,6 +387,7 @@ class TrainerLoop(Adapter):
             self._batches = self._repeated = None
             trainer.args.ignore_data_skip = self._ignores_data_skip
         self.resume_order.loader.end_epoch()
+        self.resume_order.loader.expect_edits()
 
         progress = self._progress
         stops = bool(trainer.control.should_training_stop)

@@ -32,6 +32,7 @@ from unbroken.integrations.gradients import PendingGradients, restore_gradients
 from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks
 from unbroken.integrations.leaving import is_leaving, save_and_exit
 from unbroken.integrations.library_changes import fits_libraries
+from unbroken.integrations.lightning.adopted_epoch import AdoptedEpoch
 from unbroken.integrations.lightning.datasets import ModuleDatasets
 from unbroken.integrations.lightning.kept_batch import LightningBatch
 from unbroken.integrations.lightning.own_checkpoint import save_own_checkpoint
@@ -108,6 +109,7 @@ _USED = {
     "_checkpoint_connector": ("dump_checkpoint", "_get_lightning_module_state_dict"),
     "fit_loop": (
         "_combined_loader",
+        "_combined_loader_states_to_load",
         "_data_fetcher",
         "_last_train_dl_reload_epoch",
         "_should_reload_train_dl",
@@ -236,6 +238,7 @@ class FittedLoop(Adapter):
             one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None
         ]
         self._progress = Progress(trainer)
+        self._adopted = AdoptedEpoch(trainer)
         self._best_files = BestFiles(lambda: _best_paths(trainer))
         self._datasets = ModuleDatasets(trainer)
         self._skipped_step = SkippedStep(trainer, self._skipped)
@@ -344,7 +347,7 @@ class FittedLoop(Adapter):
 
     def rank_state(self) -> dict[str, Any]:
         state: dict[str, Any] = {"own": self._own.state(), **self._best_files.state()}
-        state |= self._changes.state()
+        state |= self._changes.state() | self._adopted.state()
         if self.trainer.reload_dataloaders_every_n_epochs:
             state["validation_of"] = float(self._validation._last_val_dl_reload_epoch)
         if counts := self._restored_counts or self._validation_counts():
@@ -365,6 +368,9 @@ class FittedLoop(Adapter):
         self._own.restore(saved["own"], self._without_dirpath)
         self._best_files.restore(saved)
         self._changes.restore(saved)
+        # Another split converts the position into Lightning's count of batches.
+        change = self.own_loop.split_change
+        self._adopted.restore(saved if change is None or change.keeps_steps else {})
         # Another split cannot continue an accumulation.
         if "pending_gradients" in saved and self.own_loop.split_change is None:
             restore_gradients(self.trainer.optimizers, saved["pending_gradients"])
@@ -521,22 +527,33 @@ class FittedLoop(Adapter):
         )
         if self._progress.batches and not is_whole_pass and not change.keeps_steps:
             return None
-        done = self._progress.as_planned(self._progress.batches, change)
+        done = self._progress.batches
+        if not change.keeps_steps and done:
+            self._adopted.restore(saved)
+            done -= self._adopted.uncounted
+        done = self._progress.as_planned(done, change)
         return self.resume_order.resplit(saved, change, self._progress.epoch, done)
+
+    @property
+    def _position(self) -> int:
+        """How many batches of the restored epoch have come from the loader."""
+        return max(0, self._progress.batches - self._adopted.uncounted)
 
     def _begin_order(self) -> None:
         """Prepare the loader to draw this epoch's order, or to replay the saved one."""
         progress = self._progress
         if self._is_resuming:
             self.resume_order.position_loader(
-                progress.epoch, progress.batches, is_mid_epoch=progress.is_mid
+                progress.epoch, self._position, is_mid_epoch=progress.is_mid
             )
         else:
-            self.resume_order.position_loader(progress.epoch, progress.adopted, is_mid_epoch=False)
+            self.resume_order.position_loader(progress.epoch, 0, is_mid_epoch=False)
 
     def _draw_order(self, loader: Any) -> None:
-        # Lightning sets the sampler's epoch only after the workers have started.
-        _set_sampler_epoch(loader, self._progress.epoch)
+        # Lightning sets the sampler's epoch only after the workers have started. From its own
+        # checkpoint they therefore get the order of epoch 0, and a new run leaves it at that.
+        if self._is_resuming:
+            _set_sampler_epoch(loader, self._progress.epoch)
         self._begin_order()
 
     @property
@@ -560,15 +577,17 @@ class FittedLoop(Adapter):
         """Whether the epoch's order had been drawn at the restored snapshot."""
         if not self.own_loop.is_trained:
             return self.resume_order.loader.starts_early
-        return self._progress.batches > 0 or self._is_order_drawn
+        return self._position > 0 or self._is_order_drawn
 
     @property
-    def _resumes_adoption(self) -> bool:
-        """Whether this start continues the first snapshot of a run that began, after epoch 0, from
-        Lightning's own checkpoint.
+    def _keeps_first_iterator(self) -> bool:
+        """Whether the restored epoch reads the iterator that Lightning makes with the loader.
+
+        So it is in epoch 0, and from the first snapshot of a run that began at `ckpt_path`, unless
+        that snapshot has the order already.
         """
-        is_first_snapshot = self._is_resuming and not self.own_loop.is_trained
-        return is_first_snapshot and self._progress.epoch > 0 and not self._is_later_fit
+        is_adopted = not self.own_loop.is_trained and not self._is_later_fit
+        return not self._progress.epoch or (is_adopted and not self._snapshot_has_order)
 
     # -- in place of Lightning's own ---------------------------------------------------------------
 
@@ -633,13 +652,11 @@ class FittedLoop(Adapter):
         self._is_running = True
         if not self.resume_order.has_loader:
             fit.setup_data()  # it calls `_loader_created`, which opens the run
-        elif self.open():
+        elif self.open() and self._is_resuming and self._is_order_drawn:
             # `estimated_stepping_batches` has created the loader before there were optimizers.
-            starts_elsewhere = self._is_resuming or self.trainer.ckpt_path
-            if self._is_order_drawn and starts_elsewhere:
-                fit._data_fetcher.teardown()
-                self._draw_order(fit._combined_loader.flattened[0])
-                iter(fit._data_fetcher)
+            fit._data_fetcher.teardown()
+            self._draw_order(fit._combined_loader.flattened[0])
+            iter(fit._data_fetcher)
         if (
             self._is_resuming
             and self.trainer.reload_dataloaders_every_n_epochs
@@ -650,6 +667,7 @@ class FittedLoop(Adapter):
 
     def _loader_created(self) -> None:
         """Track a loader that has just been created or reloaded."""
+        self._adopted.note_loader_states()
         self.original["_load_combined_loader_states"]()
         loaders = self._fit._combined_loader.flattened
         if len(loaders) != 1:
@@ -676,6 +694,8 @@ class FittedLoop(Adapter):
             # Lightning calls iter() next, which at step 0 must draw what it drew the first time.
             if self._is_resuming:
                 streams.write(initial)
+        if self._is_resuming and self._progress.is_mid and self._keeps_first_iterator:
+            self._adopted.load_loader_states()
         if self._is_order_drawn:
             self._draw_order(loaders[0])
 
@@ -713,6 +733,11 @@ class FittedLoop(Adapter):
         if self.own_loop.resumes_early and not self.loop_phase.has_started:
             self._continue_step(fetcher)
             return
+        if not (self._is_resuming and self._progress.is_mid):
+            self._progress.begin_epoch()
+            self._adopted.begin_epoch()
+        elif not self._keeps_first_iterator:
+            self._adopted.load_loader_states()
         if not self._is_order_drawn:
             self._begin_order()
         if self.loop_phase.has_started:
@@ -720,10 +745,10 @@ class FittedLoop(Adapter):
         else:
             self._models.begin(is_mid=self._progress.is_mid)
             self.enter_loop()
-        self.original["on_run_start"](fetcher)
-        if self._resumes_adoption and not self.resume_order.loader.starts_early:
-            # That epoch had its iterator before the snapshot, so undo what `iter()` has just drawn.
-            self._begin_order()
+        # Lightning calls no `iter()` while it is restarting.
+        flags = {"_restarting": True} if self._is_resuming and self._keeps_first_iterator else {}
+        with Patch(self.declaration, self._fit.epoch_loop, **flags):
+            self.original["on_run_start"](fetcher)
         self._reach_position(fetcher)
 
     def _reach_position(self, fetcher: Any) -> None:
@@ -740,10 +765,11 @@ class FittedLoop(Adapter):
             self._is_resuming = False
             return
         self._begin_order()
-        if (
-            self.resume_order.loader.starts_early and not self._progress.epoch
-        ):  # Lightning would keep the iterator that it made at its start
-            iter(fetcher)
+        starts_early = self.resume_order.loader.starts_early
+        if starts_early or self._progress.epoch:
+            self._adopted.load_loader_states()
+        if starts_early and not self._progress.epoch:
+            iter(fetcher)  # Lightning would keep the iterator that it made at its start
         self.original["on_run_start"](fetcher)
         self._reach_position(fetcher)
 

@@ -87,6 +87,7 @@ class Progress:
         self._fit = trainer.fit_loop
         self.accumulation = trainer.accumulate_grad_batches
         self._saved: Mapping[str, Any] = {}
+        self._missed_starts = 0
 
     @property
     def epoch(self) -> int:
@@ -97,21 +98,6 @@ class Progress:
     def batches(self) -> int:
         """The finished batches of the epoch that was in progress when the state was saved."""
         return int(self._saved["loops"]["batch_progress"]["current"]["ready"]) if self.is_mid else 0
-
-    @property
-    def adopted(self) -> int:
-        """Batches to skip when Lightning resumes its own checkpoint mid-epoch.
-
-        A stateful loader skips them itself.
-        """
-        loop = self._fit.epoch_loop
-        done = self._fit.epoch_loop.batch_progress
-        is_mid = (
-            loop.restarting
-            and not done.is_last_batch
-            and not self._fit._combined_loader._state_dicts()
-        )
-        return int(done.current.ready) if is_mid else 0
 
     @property
     def is_mid(self) -> bool:
@@ -128,8 +114,20 @@ class Progress:
         done = self._fit.epoch_loop.batch_progress
         return bool(0 < done.current.ready < self._fit.max_batches and not done.is_last_batch)
 
+    def begin_epoch(self) -> None:
+        """Call after an epoch's start hooks.
+
+        From its own checkpoint of an epoch's last batch, Lightning runs the next epoch without
+        counting it as started. Snapshots count it, because `is_mid` depends on that.
+        """
+        current = self._fit.epoch_progress.current
+        self._missed_starts = current.processed + 1 - current.started
+
     def state_dict(self) -> dict[str, Any]:
         epoch = self._fit.epoch_progress.state_dict()
+        for counted in epoch.values():
+            counted["ready"] += self._missed_starts
+            counted["started"] += self._missed_starts
         if self.is_cut:  # Lightning counts an epoch that was cut short as finished
             for counted in epoch.values():
                 counted["processed"] = counted["completed"] = counted["started"] - 1
@@ -237,6 +235,7 @@ class Progress:
         saved = self._saved
         loop = self._fit.epoch_loop
         self._fit.epoch_progress.load_state_dict(saved["epoch"])
+        self._missed_starts = 0
         loop.load_state_dict(dict(saved["loops"]))
         for one in (
             self._fit,
@@ -284,6 +283,7 @@ class RankPart:
             **storable(self._of_script(asks_hooks=self._is_training), "trainer", self.objects),
             **({"private": private} if private else {}),
             "cut": self._cut,
+            **_assigned_validation_batch(self._trainer),
             **self._of_pass(),
             **builtin.hidden_state(self._trainer),
         }
@@ -382,6 +382,8 @@ class RankPart:
 
     def finish_restore(self, saved: Mapping[str, Any]) -> None:
         """Restore the callbacks' private state. Call after the start-up hooks."""
+        if "val_check_batch" in saved:  # the loader's creation has computed it
+            self._trainer.val_check_batch = saved["val_check_batch"]
         callbacks = named_by_class(self._trainer.callbacks)
         self._private.restore(
             {
@@ -652,11 +654,20 @@ def hook_changes(trainer: Any) -> HookChanges:
             f"scheduler {i}": config.scheduler for i, config in enumerate(configs)
         }
 
-    # `Progress` saves the first two, and each start computes the others from its loader.
+    # `Progress` saves the first two, and each start computes the others from its loader. See also
+    # `_assigned_validation_batch`.
     left_out = {"should_stop", "accumulate_grad_batches", "max_batches", "val_check_batch"}
     fit = trainer.fit_loop
     owners = {"trainer": trainer, "fit_loop": fit, "epoch_loop": fit.epoch_loop}
     return HookChanges(owners, left_out, steppers)
+
+
+def _assigned_validation_batch(trainer: Any) -> dict[str, int]:
+    """Return `val_check_batch` if it is not what Lightning computes from `val_check_interval`."""
+    value, interval = getattr(trainer, "val_check_batch", None), trainer.val_check_interval
+    if type(interval) is float and math.isfinite(batches := trainer.fit_loop.max_batches):
+        interval = max(1, int(batches * interval))
+    return {"val_check_batch": value} if type(value) is int and value != interval else {}
 
 
 def create_validation_loaders(trainer: Any, epoch: int) -> None:
