@@ -48,7 +48,7 @@ OWN = {
         "training.own_loops.own_loop:MicroBatch",
     ],
     "lightning": [
-        "integrations.lightning:FittedLoop._count_updates",
+        "integrations.lightning.updates:Updates._read_count",
         "integrations.adapter:digest_later",
         "training.own_loops.step_checks:StepChecks.before_forward",
     ],

@@ -36,10 +36,9 @@ import functools
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
 from itertools import islice
 from types import TracebackType
-from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 from typing_extensions import Self
 
@@ -51,8 +50,6 @@ from unbroken.core.options.permissions import Permission
 from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.data.batch_size import num_samples
 from unbroken.data.failed import loaded
-from unbroken.data.kept_batch import KeptBatch
-from unbroken.data.split import SplitChange
 from unbroken.integrations.hook_changes import require_replacements, scheduler_changes
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.leaving_loops import NextOwnSave, watch_next_save
@@ -60,13 +57,18 @@ from unbroken.integrations.library_changes import fits_libraries, live_objects
 from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.pretrained import record_model_files
 from unbroken.integrations.resume_order import ResumeOrder
+from unbroken.integrations.training_setup import (
+    Origin,
+    TrainingSetup,
+    by_key,
+    parts_of,
+    recorded_origin,
+)
 from unbroken.integrations.versions import check_version, require_attributes
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Declaration, Patch
-from unbroken.state.engine import Engine
-from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.settings import hyperparameters
-from unbroken.state.stages import Stages, undo_shape_inference, unpack_stages
+from unbroken.state.stages import undo_shape_inference
 from unbroken.training.own_loops.batch_digest import PendingDigest, digest_later, thinned
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Job
@@ -79,111 +81,6 @@ __all__ = ["Adapter", "LoopPhase", "Origin", "Patience", "Roots", "TrainingSetup
 
 P = ParamSpec("P")
 A = TypeVar("A", bound="Adapter")
-
-
-class Origin(NamedTuple):
-    """One of the stack's own checkpoints that a new run starts from.
-
-    The journal and the certificate name it.
-
-    Attributes:
-        source: Its name, such as "checkpoint-500".
-        format: The name of its format.
-        step: The number of optimizer updates before it.
-        is_loaded: Whether the stack has loaded it already. Otherwise it does so between `open` and
-            `start_epoch`.
-        counts_on: Whether the stack continues at that step, and the run then does too. False if it
-            only takes the weights.
-    """
-
-    source: str
-    format: str
-    step: int
-    is_loaded: bool = True
-    counts_on: bool = True
-
-
-@dataclass(kw_only=True)
-class TrainingSetup:
-    """The live objects and the settings of one training.
-
-    Attributes:
-        model: A module or a pipeline stage, or a list or dict of them.
-        optimizer: An optimizer, or a list or dict of them.
-        settings: The JSON values that decide which samples each step gets. A restart with other
-            values is refused, apart from those of the batch split and the number of samples.
-        batches_per_step: The number of micro-batches in one step, over all ranks.
-        scheduler: A scheduler, or a list or dict of them.
-        scaler: A GradScaler.
-        wrapper: The DDP wrapper or the DeepSpeed engine around `model`, or a list of them.
-        extras: Other state that is equal on all ranks, by name: objects with `state_dict`,
-            generators or plain values.
-        rank_extras: Like `extras`, for state that differs between ranks.
-        loader: The training DataLoader, for `start_epoch` to position. With it, the workers of all
-            other loaders are resumed too.
-        restores_position: Whether the stack or the adapter positions `loader` itself.
-        dataset: The training data. A sample of it tells this job from another one.
-        data_name: A name that selects the data, for the same purpose.
-        model_source: Where the model was loaded from, for the same purpose.
-        max_steps: The step at which the training ends at the latest. It is only reported.
-        origin: The stack's own checkpoint, if it starts from one.
-        seed: The stack's seed.
-        has_start_hooks: Whether code that may change the state runs between `open` and `rewind`. If
-            so, a restart keeps a copy of the small tensors until then.
-        on_open: Called at the end of `open`.
-        on_rewind: Called by `rewind`, to restore what needs the objects that start-up hooks create.
-        resplit: Converts a saved rank state in place to another batch split. Returns the epoch's
-            finished batches, or None to round.
-        loader_change: For a stack whose `settings` do not describe its loader. Given a saved rank
-            state, it returns the loader's "batch", "batches" and "num_samples" then and now, or
-            None if they are equal.
-        inexact: Why the data cannot be reproduced exactly, if the adapter positions it itself.
-        mismatch: Returns why a restart has not reproduced that data, or "". It is called after the
-            first step.
-        continues_imports: Whether the adapter also takes over the data position of `start_from`.
-        refuses_other_job: Whether other weights or data stop a launch at once. Otherwise they stop
-            it only before a step of an unfinished run.
-        discovery: Returns what the search for further state adds to `Adapter.holds`, and what it
-            leaves out.
-        engines: The libraries that keep shards of their own, by the key of their optimizer.
-        stages: The pipeline, if `model` has the modules of its stages instead of the stages.
-        kept_batch: How the adapter keeps each step's samples on another number of ranks. Without
-            it, such a change causes a warning.
-        early_stopping: The stack's rules of early stopping, by name. With them, a launch that has
-            more patience continues a finished run. See `Adapter.continues_pause`.
-    """
-
-    model: Any
-    optimizer: Any
-    settings: Mapping[str, Any]
-    batches_per_step: int
-    scheduler: Any = None
-    scaler: Any = None
-    wrapper: Any = None
-    extras: dict[str, Any] = field(default_factory=dict)
-    rank_extras: dict[str, Any] = field(default_factory=dict)
-    loader: Any = None
-    restores_position: bool = False
-    dataset: Any = None
-    data_name: str = ""
-    model_source: str = ""
-    max_steps: int | None = None
-    origin: Origin | None = None
-    seed: int | None = None
-    has_start_hooks: bool = True
-    on_open: Callable[[], None] = do_nothing
-    on_rewind: Callable[[], None] = do_nothing
-    resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
-    loader_change: Callable[[Mapping[str, Any]], SplitChange | None] | None = None
-    inexact: str = ""
-    mismatch: Callable[[], str | list[Finding]] = str
-    continues_imports: bool = False
-    refuses_other_job: bool = True
-    discovery: Callable[[], Roots] = Roots
-    engines: Mapping[str, Engine] = field(default_factory=dict)
-    stages: Stages | None = None
-    kept_batch: KeptBatch | None = None
-    early_stopping: Mapping[str, Patience] = field(default_factory=dict)
 
 
 class LoopPhase(enum.Enum):
@@ -676,7 +573,7 @@ class Adapter:
             self._require_fit(live_objects(*given))
             if self.is_unfit:
                 return
-        self._schedulers = scheduler_changes(_by_key(setup.scheduler, "scheduler"))
+        self._schedulers = scheduler_changes(by_key(setup.scheduler, "scheduler"))
         order = self.resume_order
         if setup.seed is not None:
             self.run_options.setdefault("seed", setup.seed)
@@ -720,10 +617,10 @@ class Adapter:
         )
         return OwnLoop(
             self.directory,
-            parts=_parts_of(setup),
+            parts=parts_of(setup),
             data=data,
-            wrapped=tuple(_by_key(setup.wrapper, "model").values()),
-            origin=_recorded(origin),
+            wrapped=tuple(by_key(setup.wrapper, "model").values()),
+            origin=recorded_origin(origin),
             has_loaded=origin is not None and origin.is_loaded,
             goes_on=setup.continues_imports,
             holds=self._roots,
@@ -732,7 +629,7 @@ class Adapter:
                 setup.data_name,
                 setup.model_source,
                 setup.refuses_other_job,
-                lambda: hyperparameters(self.trainer, _by_key(setup.model, "model").values()),
+                lambda: hyperparameters(self.trainer, by_key(setup.model, "model").values()),
             ),
             **self.run_options,
         )
@@ -774,7 +671,7 @@ class Adapter:
         self.resume_order.restore_other_loaders()
         self.resume_order.restore_generators()  # a loader may draw a seed when it gets its state
         if loop.is_trained and loop.state.has_stages and setup.stages is None:
-            for stage in _by_key(setup.model, "model").values():
+            for stage in by_key(setup.model, "model").values():
                 undo_shape_inference(stage, loop.streams)
         if setup.has_start_hooks:
             self.resume_order.remember()
@@ -796,36 +693,3 @@ class Adapter:
 
 
 _END = object()
-
-
-def _parts_of(setup: TrainingSetup) -> Parts:
-    models, stages = unpack_stages(_by_key(setup.model, "model"))
-    return Parts(
-        models=models,
-        stages=stages or setup.stages,
-        optimizers=_by_key(setup.optimizer, "optimizer"),
-        schedulers=_by_key(setup.scheduler, "scheduler"),
-        scaler=setup.scaler,
-        extras=setup.extras,
-        rank_extras=setup.rank_extras,
-        engines=dict(setup.engines),
-    )
-
-
-def _by_key(value: Any, what: str) -> dict[str, Any]:
-    """Like `keyed_parts`, which does not accept its own result for a single object."""
-    if isinstance(value, dict) and value.keys() == {""}:
-        return value
-    return keyed_parts(value, what)
-
-
-def _recorded(origin: Origin | None) -> dict[str, Any]:
-    if origin is None:
-        return {}
-    return {
-        "source": origin.source,
-        "format": origin.format,
-        "step": origin.step,
-        "root": "",
-        "taken": ["by the Trainer itself"],
-    }

@@ -501,7 +501,7 @@ def test_what_cannot_be_kept_is_refused_by_name(tmp_path: Path) -> None:
 def test_xla_is_refused_by_name() -> None:
     trainer = SimpleNamespace(strategy=type("XLAStrategy", (), {"launcher": None})())
     with pytest.raises(unbroken.Refused, match="does not support XLAStrategy"):
-        lightning._refuse(trainer, [])
+        lightning.refusals.refuse(trainer, [])
 
 
 def test_a_trainer_that_does_not_count_the_launched_processes_is_refused(
@@ -515,4 +515,4 @@ def test_a_trainer_that_does_not_count_the_launched_processes_is_refused(
     with pytest.raises(
         unbroken.Refused, match="2 processes were launched, but the Trainer expects 1"
     ):
-        lightning._refuse(trainer, [])
+        lightning.refusals.refuse(trainer, [])

@@ -670,21 +670,6 @@ def _assigned_validation_batch(trainer: Any) -> dict[str, int]:
     return {"val_check_batch": value} if type(value) is int and value != interval else {}
 
 
-def create_validation_loaders(trainer: Any, epoch: int) -> None:
-    """Create the validation loaders again as in `epoch`.
-
-    `val_dataloader()` may depend on the epoch.
-    """
-    current = trainer.fit_loop.epoch_progress.current
-    validation = trainer.fit_loop.epoch_loop.val_loop
-    before = current.processed, current.completed, trainer.state.stage
-    current.processed = current.completed = epoch
-    validation._combined_loader = None
-    trainer.validating = True
-    validation.setup_data()
-    current.processed, current.completed, trainer.state.stage = before
-
-
 def _local_optimizer_state(optimizer: Any) -> Any:
     return (optimizer.optim if is_zero(optimizer) else optimizer).state_dict()
 
