@@ -48,7 +48,7 @@ OWN = {
         "training.own_loops.own_loop:MicroBatch",
     ],
     "lightning": [
-        "integrations.lightning.updates:Updates._read_count",
+        "integrations.lightning.updates:Updates.has_stepped",
         "integrations.adapter:digest_later",
         "training.own_loops.step_checks:StepChecks.before_forward",
     ],

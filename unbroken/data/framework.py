@@ -364,6 +364,7 @@ class _StreamCheck:
         self._digest_of = digest_of
         self.mismatch: list[Finding] = []
         self._loader: Any = None
+        self._reader = 0
         self.begin()
 
     def observe(self, loader: Any) -> None:

@@ -159,3 +159,10 @@ def test_a_stream_is_read_again_before_the_first_step_begins(directory, monkeypa
     monkeypatch.setattr(OwnLoop, "begin", lambda loop: events.append("step") or begin(loop))
     scripts.lightning(directory, stream)
     assert events[events.index("step") + 1] >= 3 * stream.training().batch_size
+
+
+@LONG
+def test_I19_the_workers_of_a_stateful_loader_repeat_their_draws(directory):
+    loading, options = LOADINGS["workers"], {"use_stateful_dataloader": True}
+    resumed = after_failures(scripts.accelerate, directory, loading, (2, 7), **options)
+    assert resumed == scripts.accelerate(None, loading, **options)
