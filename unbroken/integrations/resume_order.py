@@ -138,7 +138,7 @@ class ResumeOrder:
     @property
     def lacks_collate(self) -> bool:
         """Whether the snapshot's loader had a `collate_fn` that `settle` and the hooks have not
-        brought back, such as a closure.
+        brought back, such as a native object.
         """
         self._note_collate()
         return self._needs_collate and self.assigned.collate_fn is None

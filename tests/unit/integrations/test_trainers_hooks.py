@@ -163,6 +163,12 @@ class CollatesByEpoch(Module):
         self.trainer.train_dataloader.collate_fn = lambda rows: torch.stack(rows) / (1 + epoch)
 
 
+class CollatesWithAClosure(CollatesByEpoch):
+    def on_train_epoch_start(self):
+        if self.current_epoch == 1:
+            super().on_train_epoch_start()
+
+
 class ValidatesMore(Module):
     """Each validation draws a seed for its loader."""
 
@@ -191,7 +197,9 @@ class LowersItsSchedule(Module):
         self.lr_schedulers().factor /= 2
 
 
-@pytest.mark.parametrize("kind", [Collates, CollatesByEpoch, ValidatesMore, LowersItsSchedule])
+@pytest.mark.parametrize(
+    "kind", [Collates, CollatesByEpoch, CollatesWithAClosure, ValidatesMore, LowersItsSchedule]
+)
 def test_what_a_hook_has_changed_about_loaders_and_schedulers_is_restored(tmp_path, kind):
     with pytest.raises(Crash):
         fit(kind, tmp_path, crash_in=10)
@@ -199,10 +207,10 @@ def test_what_a_hook_has_changed_about_loaders_and_schedulers_is_restored(tmp_pa
 
 
 def test_a_resume_stops_without_a_collate_function_that_it_cannot_make(tmp_path):
-    class Once(CollatesByEpoch):
+    class Once(Module):
         def on_train_epoch_start(self):
             if self.current_epoch == 1:
-                super().on_train_epoch_start()
+                self.trainer.train_dataloader.collate_fn = staticmethod(halved)  # a native object
 
     with pytest.raises(Crash):
         fit(Once, tmp_path, crash_in=11)

@@ -29,7 +29,7 @@ class Updates:
         self._count = (
             self._trainer.global_step if self._engine is None else self._engine.global_steps
         )
-        return self._count != earlier
+        return bool(self._count != earlier)
 
     def was_skipped(self) -> bool:
         """Call once after each step. The loss scale shrinks when an update is skipped."""
