@@ -154,7 +154,8 @@ if __name__ == "__main__":
 
 def test_check_names_a_variable_that_cannot_be_saved_even_if_it_has_not_mattered_yet(tmp_path):
     text = GPT.read_text().replace(
-        "while True:", "import queue\n\nlate = queue.Queue()\nwhile True:\n    late.put(iteration)"
+        "while True:",
+        "import queue\n\nlate = queue.SimpleQueue()\nwhile True:\n    late.put(iteration)",
     )
     (tmp_path / "train.py").write_text(text)
     command = ["python", "-m", "unbroken", "check", "--attach", "run", "--loops", "train.py", "out"]

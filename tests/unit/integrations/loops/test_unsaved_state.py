@@ -49,7 +49,7 @@ HIDDEN = {
         "cells",
     ),
     "queue of a thread": (
-        "import queue; ready = queue.Queue(); [ready.put(n) for n in range(20)]",
+        "import queue; ready = queue.SimpleQueue(); [ready.put(n) for n in range(20)]",
         "ready.get()",
         "ready",
     ),
@@ -107,7 +107,9 @@ def test_I38_hidden_state_that_changes_the_result_stops_the_resume(
 @pytest.mark.filterwarnings(
     "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
 )
-@pytest.mark.parametrize("handle", ["open(folder / 'table', 'w+')", "__import__('queue').Queue()"])
+@pytest.mark.parametrize(
+    "handle", ["open(folder / 'table', 'w+')", "__import__('queue').SimpleQueue()"]
+)
 def test_I34_a_handle_that_training_never_reads_is_only_a_suspicion(tmp_path, capsys, handle):
     script = Script(tmp_path, f"table = {handle}" + LOOP_WITH_LOSS.replace("hidden", "bool(table)"))
     expected = script.plain()
@@ -344,7 +346,7 @@ def test_a_counter_beside_something_opaque_is_named(tmp_path, capsys):
 def test_the_queue_and_the_file_of_a_logger_are_no_hidden_state(tmp_path, capsys):
     setup = (
         "import queue\nclass FileLogger: pass\nlog = FileLogger()\n"
-        "log.waiting = queue.Queue(); log.file = open(folder / 'log', 'a+')"
+        "log.waiting = queue.SimpleQueue(); log.file = open(folder / 'log', 'a+')"
     )
     script = Script(tmp_path, setup + LOOP.replace("hidden", "log.waiting.qsize()"))
     script.attached(8)

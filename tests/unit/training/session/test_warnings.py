@@ -46,7 +46,7 @@ for step in range(15):
 
 @pytest.mark.parametrize(
     ("setup", "body"),
-    [("handle = queue.Queue()", ""), ("handle = 1", "handle = hashlib.md5()")],
+    [("handle = queue.SimpleQueue()", ""), ("handle = 1", "handle = hashlib.md5()")],
     ids=["of the set-up", "of the loop"],
 )
 def test_I34_a_right_restart_says_only_where_it_resumes(tmp_path, capsys, setup, body):
@@ -64,6 +64,6 @@ def test_I34_a_right_restart_says_only_where_it_resumes(tmp_path, capsys, setup,
 
 def test_a_step_that_differs_names_the_suspicions(tmp_path):
     body = "handle.put(step); model[0].bias.data += handle.qsize()"
-    script = Script(tmp_path, LOOP.format(setup="handle = queue.Queue()", body=body))
+    script = Script(tmp_path, LOOP.format(setup="handle = queue.SimpleQueue()", body=body))
     script.attached(fail_after=8)
     assert "A possible cause: handle could not be restored." in script.refusal()
