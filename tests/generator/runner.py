@@ -133,6 +133,8 @@ class Runner(contextlib.ExitStack):
             variables = {}  # without its marks, the driver skips nothing
             for mark in folder.glob("attached/work/out/*/done"):
                 mark.unlink()
+        # A script that has skipped its training has run to its end, and now does so again.
+        (folder / "attached/work/mails.txt").unlink(missing_ok=True)
         plain, _ = self.plain(program, folder / "plain")
         got = trial.launch_again(program, variables)
         verdict, found = judge(plain, got, program.merged("compare"))

@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 import re
 import tempfile
+import threading
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -36,7 +37,7 @@ from unbroken.worker.job_files.locks import Locks
 from unbroken.worker.job_files.logs import Length, Logs
 from unbroken.worker.job_files.outputs import Outputs
 from unbroken.worker.job_files.own_saves import OwnSaves
-from unbroken.worker.job_files.phase import ProcessFacts, phase_of
+from unbroken.worker.job_files.phase import STEPS, ProcessFacts, phase_of
 from unbroken.worker.job_files.recreated import Recreated
 from unbroken.worker.job_files.repeats import Repeats
 from unbroken.worker.job_files.side_effects import StandbyGuard
@@ -313,6 +314,8 @@ class JobFiles:
         is_repeated = not self.record.storage.is_paused and self._unprotected_section is None
         if is_repeated and os.path.dirname(path) != tempfile.gettempdir():
             self.unfinished.note_temporary(path)
+            if self.phase in STEPS and threading.current_thread() is threading.main_thread():
+                self.undo.created(path, *self.record.moment)
 
     def announce_overwrite(self, path: str, *, in_place: bool, had_old_version: bool) -> None:
         """Let the launcher keep a file that is about to be overwritten, once in each section.

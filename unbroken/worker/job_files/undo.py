@@ -169,6 +169,14 @@ class Undo:
         if entries:
             self._storage.add(*entries)
 
+    def created(self, path: str, section: int, step: int) -> None:
+        """Record that a file from `tempfile` was absent, or its rename would be undone."""
+        if self._num_entries < MAX_ENTRIES:
+            self._changed.add(path)
+            self._rewritten.add(path)
+            self._storage.add(Before(path, section, step, self._num_entries, None))
+            self._num_entries += 1
+
     def _note(self, path: str, section: int, step: int) -> list[Before]:
         """Return the entry for a path that is about to change, unless the record has its state.
 

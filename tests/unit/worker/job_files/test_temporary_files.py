@@ -95,3 +95,16 @@ def test_the_file_of_an_interrupted_atomic_save_is_removed(job, is_in_snapshot):
         job.train()
         list(job.steps(2))
     assert os.listdir() == [name] * is_in_snapshot
+
+
+def test_a_lost_steps_atomic_save_does_not_get_its_temporary_name_back(job):
+    for _ in range(2):
+        with job.start():
+            job.train()
+            for _ in job.steps(2):
+                descriptor, name = tempfile.mkstemp(dir=".")
+                with open(descriptor, "wb") as file:
+                    file.write(bytes(100))
+                os.replace(name, "newest.pt")
+            job.finish()
+    assert os.listdir() == ["newest.pt"]
