@@ -1,4 +1,4 @@
-"""The stored forms of a combination of flags, a sparse gradient and the process's settings."""
+"""The stored forms of a combination of flags, gradients and the process's settings."""
 
 import json
 import re
@@ -20,12 +20,21 @@ def test_flags():
     assert decoder._immutable(GOLDEN["flags"]) is re.IGNORECASE | re.MULTILINE
 
 
+def stored_gradients(name):
+    pieces = msgspec.msgpack.decode(bytes.fromhex(GOLDEN[name]), type=list[tuple[Piece, bytes]])
+    return rebuild({piece.pointer: (piece, data) for piece, data in pieces}, "/gradients")
+
+
+def test_a_carried_gradient_stays_carried():
+    weight, carried = torch.nn.Parameter(torch.zeros(2)), set()
+    restore_gradients([torch.optim.SGD([weight])], stored_gradients("carried_gradients"), carried)
+    assert (weight.grad.tolist(), carried) == ([1, 2], {0})
+
+
 def test_a_sparse_gradient_keeps_the_order_of_its_terms():
-    stored = bytes.fromhex(GOLDEN["gradients"])
-    pieces = msgspec.msgpack.decode(stored, type=list[tuple[Piece, bytes]])
-    saved = rebuild({piece.pointer: (piece, data) for piece, data in pieces}, "/gradients")
+    saved = stored_gradients("gradients")
     weight = torch.nn.Parameter(torch.zeros(4))
-    restore_gradients([torch.optim.SGD([weight])], saved)
+    restore_gradients([torch.optim.SGD([weight])], saved, set())
     assert weight.grad._values().tolist() == [1, 2, 3]
     assert weight.grad.to_dense().tolist() == [2, 0, 4, 0]
 

@@ -10,7 +10,7 @@ them.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -20,12 +20,15 @@ from unbroken.state import sharded
 from unbroken.training.optimizer_hooks import after_each_step
 
 
-def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> dict[str, Any]:
+def gradient_state(
+    optimizers: Iterable[Optimizer], stepped: Container[int], carried: Collection[int] = ()
+) -> dict[str, Any]:
     """Return the gradients for a snapshot. `stepped` is a `SteppedOptimizers.ids`.
 
     Parameters are identified by their index over all optimizers. The result has these entries:
 
-    - "pending" has the gradients of the other optimizers.
+    - "pending" has the gradients of the other optimizers, and the `carried` ones.
+    - "carried", if there are any, lists the parameters whose gradients outlast an update.
     - "sparse", if there are any, has the sparse ones among them, each as its indices, its values
       and whether it is coalesced. Coalescing them here would change the order of additions.
     - "used" lists the other parameters that have a gradient. The script has zeroed those gradients
@@ -33,11 +36,11 @@ def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> 
       parameter whose gradient is zero, and skips one whose gradient is None.
     """
     used, pending, sparse = [], {}, {}
-    for number, (optimizer, parameter) in enumerate(_parameters(optimizers)):
+    for number, (optimizer, parameter) in enumerate(parameters_of(optimizers)):
         gradient = parameter.grad
         if gradient is None or gradient.layout not in (torch.strided, torch.sparse_coo):
             continue
-        if id(optimizer) in stepped:
+        if id(optimizer) in stepped and number not in carried:
             if not gradient.is_sparse:
                 used.append(number)
         elif gradient.is_sparse:
@@ -45,13 +48,20 @@ def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> 
         else:
             pending[number] = sharded.local(gradient.detach())
     state = {"used": torch.tensor(used, dtype=torch.int32, device="cpu"), "pending": pending}
-    return state | ({"sparse": sparse} if sparse else {})
+    optional = {"sparse": sparse, "carried": tuple(sorted(carried))}
+    return state | {name: value for name, value in optional.items() if value}
 
 
-def restore_gradients(optimizers: Iterable[Optimizer], saved: Mapping[str, Any]) -> None:
-    """Restore what `gradient_state` returned. The "used" gradients become zeros."""
+def restore_gradients(
+    optimizers: Iterable[Optimizer], saved: Mapping[str, Any], carried: set[int]
+) -> None:
+    """Restore what `gradient_state` returned, and add to `carried`.
+
+    The "used" gradients become zeros.
+    """
+    carried.update(saved.get("carried", ()))
     used = set(saved["used"].tolist())
-    for number, (_, parameter) in enumerate(_parameters(optimizers)):
+    for number, (_, parameter) in enumerate(parameters_of(optimizers)):
         if number in saved.get("sparse", ()):
             indices, values, is_coalesced = saved["sparse"][number]
             parameter.grad = torch.sparse_coo_tensor(
@@ -79,7 +89,7 @@ def unoptimized_state(
         for number, one in enumerate(candidates)
         if one.grad is not None and one.grad.layout is torch.strided
     }
-    optimized = {id(one) for _, one in _parameters(optimizers)} if found else set()
+    optimized = {id(one) for _, one in parameters_of(optimizers)} if found else set()
     return {
         number: sharded.local(gradient.detach())
         for number, gradient in found.items()
@@ -115,7 +125,7 @@ class SteppedOptimizers:
             if gradient is not None and (gradient is not used() or gradient._version != version):
                 self.ids.discard(key)
         self.ids.add(id(optimizer))
-        for _owner, parameter in _parameters([optimizer]):
+        for _owner, parameter in parameters_of([optimizer]):
             if (gradient := parameter.grad) is not None:
                 self._watched[id(optimizer)] = parameter, weakref.ref(gradient), gradient._version
                 break
@@ -145,7 +155,7 @@ class PendingGradients:
         self._hook.remove()
 
 
-def _parameters(optimizers: Iterable[Optimizer]) -> Iterator[tuple[Optimizer, torch.Tensor]]:
+def parameters_of(optimizers: Iterable[Optimizer]) -> Iterator[tuple[Optimizer, torch.Tensor]]:
     return (
         (optimizer, parameter)
         for optimizer in optimizers

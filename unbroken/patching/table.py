@@ -519,6 +519,14 @@ MEGATRON_CORE_STEP = Declaration(
 
 # An open run
 
+CARRIED_GRADIENTS = Declaration(
+    Feature.RUN,
+    "torch.autograd.backward",
+    "In a start's first steps, if the gradients stay the same tensors, see whether the loop clears "
+    "them.",
+    STEPS,
+)
+
 TRAINER_ENTRY = Declaration(
     Feature.RUN,
     "transformers.Trainer.{train,_inner_training_loop}",

@@ -38,6 +38,26 @@ habit(
 )
 habit(
     "loop",
+    "clears_gradients_rarely",
+    3,
+    "a common mistake in gradient accumulation",
+    **OWN_LOOP
+    | {
+        "update": OWN_LOOP["update"].replace(
+            "optimizer.zero_grad", "step % 4 or optimizer.zero_grad"
+        )
+    },
+    loop="""
+    for epoch in range(EPOCHS):
+        <shuffle>
+        <epoch_start>
+        for batch in loader:
+            <update>
+        <end_epoch>
+    """,
+)
+habit(
+    "loop",
     "iterations",
     20,
     "nanoGPT, TD3, DomainBed",

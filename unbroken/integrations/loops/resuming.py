@@ -208,13 +208,15 @@ class LoopResumer:
         self.resume.restore_top(depth, Stack(self._levels, level.live_at_head))
         return False
 
-    def finish(self, live: Names) -> None:
+    def finish(self, live: Names, carried: set[int]) -> None:
         """Restore variables, loaders and gradients, and report what could not be restored."""
         self.resume.restore_snapshot(Stack(self._levels, live))
         findings = self._loop.state.findings
         saved = self._loop.rank_state
         optimizers = self._trained.optimizers.values()
-        restore_value("the gradients", lambda: restore_gradients(optimizers, saved["gradients"]))
+        restore_value(
+            "the gradients", lambda: restore_gradients(optimizers, saved["gradients"], carried)
+        )
 
         def restore_others() -> None:
             gradients = saved["gradients"].get("unoptimized", {})

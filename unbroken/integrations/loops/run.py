@@ -42,6 +42,7 @@ from unbroken.data.attribute_codec import codec_of
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
+from unbroken.integrations.carried_gradients import CarriedGradients
 from unbroken.integrations.gradients import gradient_state, unoptimized_state
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.cursors import Cursor
@@ -149,6 +150,7 @@ class LoopRun(Adapter):
         self._has_left_early = bool(root.site.node.orelse)
         """Whether the outermost loop has an `else`, and has not entered it."""
         self._updates = LoopUpdates(trained)
+        self._carried = self.exit_stack.enter_context(contextlib.closing(CarriedGradients()))
         self._skipper = StepSkipper(trained, self._updates.stepped)
         self._variables = LoopVariables(graph, trained, self._levels)
         self._ending = LoopEnd(root)
@@ -229,7 +231,7 @@ class LoopRun(Adapter):
         if self.is_finished and (ending := self._ending.state()):
             state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
         optimizers = self._trained.optimizers.values()
-        gradients = gradient_state(optimizers, self._updates.optimizers.ids)
+        gradients = gradient_state(optimizers, self._updates.optimizers.ids, self._carried.numbers)
         if unoptimized := unoptimized_state(self._trained.unoptimized, optimizers):
             gradients["unoptimized"] = unoptimized
         return {
@@ -711,6 +713,7 @@ class LoopRun(Adapter):
         self._updates.at_step_end = self._updates.count()
         self._live_names = live
         self._skipper.end_step()
+        self._carried.end_step(self._trained.optimizers.values())
         batches, samples = LOADERS.take_step_batches()
         digest = UNKNOWN_UNIT if LOADERS.is_quiet else self._step_digest(batches)
         loss = self._loss.take(self._levels[-1].frame)
@@ -845,4 +848,4 @@ class LoopRun(Adapter):
         if resumer is None:  # a new run that has only loaded weights, with `start_from`
             return
         assert self._live_names is not None
-        resumer.finish(self._live_names)
+        resumer.finish(self._live_names, self._carried.numbers)

@@ -5,9 +5,11 @@ brought back (I24).
 import struct
 
 import pytest
+import torch
 
 from tests.rigs.journals import journal
 from tests.rigs.scripts_in_process import Script
+from unbroken.integrations.loops import run
 from unbroken.state.discovery import decoder
 
 STEPS = """
@@ -413,3 +415,45 @@ def test_a_combination_of_flags_is_restored(tmp_path, runtime):
     script.attached(fail_after=4)
     script.attached(fail_after=4)
     assert script.attached() == script.plain() and not script.findings()
+
+
+CLEARING = """
+    scale = torch.nn.Parameter(torch.ones(8))
+    optimizer.add_param_group({{"params": [scale]}})
+    for step in range(16):
+        loss = (model(torch.randn(4, 8)) * scale).square().mean()
+        {}
+        loss.backward()
+        optimizer.step()
+        tick()
+    result = scale.detach()
+"""
+
+
+@pytest.mark.parametrize(
+    "clearing", ["pass", "model.zero_grad()", "step % 2 or optimizer.zero_grad()"]
+)
+def test_gradients_that_the_script_does_not_clear_are_restored(tmp_path, runtime, clearing):
+    script = Script(tmp_path, CLEARING.format(clearing))
+    for num_updates in (8, 2, 2):
+        script.attached(fail_after=num_updates, every=1)
+    assert script.attached() == script.plain() and not script.findings()
+
+
+@pytest.mark.parametrize(
+    "clearing",
+    [
+        "optimizer.zero_grad()",
+        "optimizer.zero_grad(set_to_none=False)",
+        "step and [one.grad.data.zero_() for one in (*model.parameters(), scale)]",
+    ],
+)
+def test_gradients_that_the_script_clears_are_not_saved(tmp_path, runtime, monkeypatch, clearing):
+    backward, saved, state_of = torch.autograd.backward, [], run.gradient_state
+    monkeypatch.setattr(
+        run, "gradient_state", lambda *args: saved.append(state_of(*args)) or saved[-1]
+    )
+    script = Script(tmp_path, CLEARING.format(clearing))
+    script.attached(fail_after=8)
+    assert len(saved) > 0 and not any(state["pending"] for state in saved)
+    assert script.attached() == script.plain() and torch.autograd.backward is backward
