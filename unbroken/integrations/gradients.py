@@ -135,7 +135,7 @@ class SteppedOptimizers:
 
 
 class PendingGradients:
-    """Follows which of several optimizers have stepped, for a stack that lets the script step."""
+    """Follows which optimizers have stepped, for a stack that lets the script step."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
@@ -148,8 +148,10 @@ class PendingGradients:
         self._stepped = self._stepping.ids
         self._stepping.clear()
 
-    def state(self) -> dict[str, Any]:
-        return gradient_state(self._optimizers, self._stepped)
+    def state(self, carried: Collection[int]) -> dict[str, Any]:
+        # A lone optimizer has ended the step, even if a scaler or an engine has kept it from us.
+        stepped = self._stepped if len(self._optimizers) > 1 else set(map(id, self._optimizers))
+        return gradient_state(self._optimizers, stepped, carried)
 
     def close(self) -> None:
         self._hook.remove()

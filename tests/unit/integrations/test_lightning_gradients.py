@@ -44,6 +44,19 @@ class EverySecond(TwoPaces):
             optimizer.zero_grad()
 
 
+class ClearsRarely(TwoPaces):
+    def training_step(self, batch, batch_idx):
+        if self.crashes((self.current_epoch, batch_idx)):
+            raise Crash
+        if batch_idx == 0:
+            self.optimizers().zero_grad()
+        self.manual_backward(self.slow(self.fast(batch)).square().mean())
+        self.optimizers().step()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
 def fit(directory, crash_at=None, kind=TwoPaces):
     torch.manual_seed(0)
     module = kind(crash_at)
@@ -68,3 +81,9 @@ def test_a_training_whose_last_batch_makes_no_update_has_finished(directory):
     assert fit(directory, kind=EverySecond) == expected
     assert unbroken.open(directory).certify().certified
     assert fit(directory, kind=EverySecond) == expected
+
+
+def test_gradients_that_outlast_an_update_survive_restarts(directory):
+    for crash_at in ((0, 4), (1, 0), (1, 1)):
+        fit(directory, crash_at, ClearsRarely)
+    assert fit(directory, kind=ClearsRarely) == fit(None, kind=ClearsRarely)

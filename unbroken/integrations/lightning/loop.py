@@ -18,6 +18,7 @@ from unbroken.core.ports import environment
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSetup
 from unbroken.integrations.best_model import BestFiles, restore_for_lightning
+from unbroken.integrations.carried_gradients import CarriedGradients
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.gradients import PendingGradients, restore_gradients
 from unbroken.integrations.hooks import do_nothing, has_user_hooks
@@ -126,6 +127,7 @@ class FittedLoop(Adapter):
         self._was_paused = False
         self._is_saving = False
         self._gradients: PendingGradients | None = None
+        self._carried = CarriedGradients()
 
     def install(self) -> None:
         trainer = self.trainer
@@ -217,8 +219,10 @@ class FittedLoop(Adapter):
     def rank_state(self) -> dict[str, Any]:
         state: dict[str, Any] = {"own": self._own.state(), **self._best_files.state()}
         state |= self._changes.state() | self._adopted.state() | self._validation.state()
-        if self._gradients is not None and (gradients := self._gradients.state())["pending"]:
-            state["pending_gradients"] = gradients
+        if self._gradients is not None:
+            gradients = self._gradients.state(self._carried.numbers)
+            if gradients["pending"] or self._carried.numbers:
+                state["pending_gradients"] = gradients
         return state
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
@@ -230,7 +234,9 @@ class FittedLoop(Adapter):
         self._adopted.restore(saved if change is None or change.keeps_steps else {})
         # Another split cannot continue an accumulation.
         if "pending_gradients" in saved and self.own_loop.split_change is None:
-            restore_gradients(self.trainer.optimizers, saved["pending_gradients"])
+            restore_gradients(
+                self.trainer.optimizers, saved["pending_gradients"], self._carried.numbers
+            )
         self._validation.restore(saved)
 
     @guarded
@@ -245,6 +251,7 @@ class FittedLoop(Adapter):
             return
         if self._gradients is not None:
             self._gradients.end_step()
+            self._carried.end_step(trainer.optimizers)
         self.end_step(skipped=self._updates.was_skipped())
         if not self.own_loop.was_quiet and saves_after_batch(trainer, callback):
             self._keep_step()
@@ -296,7 +303,8 @@ class FittedLoop(Adapter):
         if self.is_resumed:
             self._continue_run()
         self._updates = Updates(trainer)
-        if len(trainer.optimizers) > 1:
+        if not trainer.lightning_module.automatic_optimization:
+            self.exit_stack.callback(self._carried.close)
             self._gradients = PendingGradients(trainer.optimizers)
             self.exit_stack.callback(self._gradients.close)
         if trainer.ckpt_path and not self.is_resumed:
