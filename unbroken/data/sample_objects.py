@@ -28,6 +28,7 @@ from unbroken.state.discovery.deep_watch import DeepWatch
 from unbroken.state.discovery.graph import ObjectGraph
 
 _NUM_COMPARED = 64
+_MAX_DEPTH = 32
 _PATH = "samples"
 
 Order = tuple[int, dict[str, str]]
@@ -38,7 +39,19 @@ def has_sample_objects(value: Any) -> bool:
     """Return True for a list, tuple or dict whose first item is no plain data."""
     if type(value) not in (list, tuple, dict):
         return False
-    return packing.encode(list(islice(_items_of(value), 1))) is None
+    return not all(map(_is_plain, islice(_items_of(value), 1)))
+
+
+def _is_plain(value: Any, depth: int = 0) -> bool:
+    """Guess whether `packing` can encode a value. Trying would copy a column of the dataset."""
+    if type(value) is torch.Tensor:
+        return value.layout is torch.strided
+    if type(value) is np.ndarray:
+        return value.dtype.kind in "biufUS"
+    if type(value) not in (list, tuple, dict):
+        return packing.encode(value) is not None
+    parts = islice(value.items() if type(value) is dict else value, _NUM_COMPARED)
+    return depth < _MAX_DEPTH and all(_is_plain(part, depth + 1) for part in parts)
 
 
 class SampleObjects:

@@ -822,6 +822,15 @@ def test_workers_do_not_see_a_write_into_a_sample_before_their_next_epoch():
     assert set(resumes(RelabelsAtEachStep, iter, [2, BATCHES + 2], num_workers=1)) == {(True, "")}
 
 
+@pytest.mark.parametrize("hold", [lambda one: (one,), lambda one: {"ids": one}])
+def test_a_datasets_first_column_is_not_copied(hold):
+    class Columns(Rows):
+        def __init__(self):
+            self.columns = hold(torch.zeros(1).expand(1 << 40))
+
+    assert set(resumes(Columns, iter, [2])) == {(True, "")}
+
+
 def test_samples_in_another_order_get_no_edits():
     class Reversed(Relabels):
         def sample(self, number):
