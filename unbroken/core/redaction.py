@@ -43,10 +43,15 @@ def hide_secrets(text: str) -> str:
     return _SHAPED.sub(HIDDEN, text)
 
 
+def names_secret(name: str) -> bool:
+    """Return True for a name such as `api_key` or `HF_TOKEN`."""
+    return _SECRET_NAME.search(name) is not None
+
+
 @functools.lru_cache(maxsize=1)
 def _secret_names(*names: bytes) -> list[bytes]:
     """Return the variables among `names` that hold secrets."""
-    return [name for name in names if _SECRET_NAME.search(os.fsdecode(name))]
+    return [name for name in names if names_secret(os.fsdecode(name))]
 
 
 def _may_be_secret(value: str) -> bool:

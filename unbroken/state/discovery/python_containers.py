@@ -92,8 +92,8 @@ def refill(value: Any, items: list[Any]) -> None:
 
 
 def _is_channel(value: Any) -> bool:
-    """Return True if another thread runs a file of the script that uses queues, or a method of this
-    queue or of an object that has it.
+    """Return True if another thread runs a file of the script that uses queues, or a function that
+    has this queue in a variable or in an attribute of `self`.
     """
     threads = sys._current_frames()
     del threads[threading.get_ident()]
@@ -106,8 +106,9 @@ def _may_use(frame: FrameType, value: Any) -> bool:
     is_of_script = module is not None and origins.is_from_project(module)
     if is_of_script and any(map(_USES_QUEUE.search, linecache.getlines(frame.f_code.co_filename))):
         return True
-    owner = frame.f_locals.get("self") if frame.f_code.co_varnames[:1] == ("self",) else None
-    return any(one is value for one in (owner, *(entries.attributes_of(owner) or {}).values()))
+    variables = dict(frame.f_locals)
+    attributes = entries.attributes_of(variables.get("self")) or {}
+    return any(one is value for one in (*variables.values(), *attributes.values()))
 
 
 # -- cached functions ------------------------------------------------------------------------------

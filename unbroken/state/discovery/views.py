@@ -63,7 +63,12 @@ class ViewBuilder:
             return _equal_view(self._graph.objects.get(owner), tensor, offset, strides)
         size, first_offset, first_strides = of_storage
         if owner not in self._storages:
-            self._storages[owner] = storage = tensor.new_empty(size)
+            try:
+                self._storages[owner] = storage = tensor.new_empty(size)
+            except RuntimeError:
+                if not tensor.is_cpu:
+                    raise
+                return tensor  # both are slices of a mapped file that is larger than the memory
             if torch.is_tensor(first := self._built.get(owner)):  # its change may be left out
                 first.data = storage.as_strided(first.shape, first_strides, first_offset).copy_(
                     first

@@ -5,6 +5,7 @@ Each group runs in a script's own loop, and in a callback of Lightning.
 
 import functools
 import sys
+import threading
 from types import ModuleType
 
 import pytest
@@ -33,6 +34,16 @@ class Doubled(nn.Linear):
 def begin(epoch): pass
 def scaled(function, factor):
     return lambda x: factor * function(x)
+"""
+
+LIBRARY = """
+import time
+class Layer: pass
+def act(x): return x
+def work(tasks):
+    end = tasks.get()
+    while not end.exists():
+        time.sleep(0.02)
 """
 
 LOOP = """
@@ -187,7 +198,7 @@ class Job:
 
     def _import_library(self):
         library = ModuleType("numpy.library")
-        exec("class Layer: pass\ndef act(x): return x", vars(library))
+        exec(LIBRARY, vars(library))
         self._monkeypatch.setitem(sys.modules, library.__name__, library)
 
 
@@ -264,6 +275,48 @@ threading.Thread(target=write, daemon=True).start()
     _, num_items = job.start()
     (tmp_path / "ended").touch()
     assert num_items == 0
+
+
+def test_a_queue_that_a_librarys_thread_is_working_on_is_no_state(monkeypatch, tmp_path):
+    """A restored count of unfinished tasks would make `jobs.join()` wait for ever."""
+    set_up = """
+jobs = queue.Queue()
+def submit():
+    jobs.put(folder / "ended")
+    threading.Thread(target=library.work, args=(jobs,), daemon=True).start()
+    while jobs.qsize():
+        threading.Event().wait(0.01)
+"""
+    job = Job(monkeypatch, tmp_path, LOOP, (set_up, "submit()", "jobs.unfinished_tasks"))
+    job.start(fail_after=8)
+    (tmp_path / "ended").touch()
+    threading.Event().wait(0.2)
+    assert job.start()[1] == 0
+
+
+@DRIVERS
+def test_a_key_that_the_script_renews_in_a_library_is_not_saved(monkeypatch, tmp_path, driver):
+    set_up = f"""
+library.api_key = "first"
+box.client = {COLLATOR}
+box.client.access_token = "first"
+"""
+    change = "library.api_key = 'renewed'; box.client.access_token = 'renewed'"
+    job = Job(
+        monkeypatch, tmp_path, driver, (set_up, change, "library.api_key, box.client.access_token")
+    )
+    job.start(fail_after=8)
+    assert job.start()[1] == ["first", "first"]
+
+
+def test_slices_of_a_mapped_file_do_not_need_its_size_in_memory(monkeypatch, tmp_path):
+    change = (
+        "tokens = torch.from_file(str(folder / 'tokens'), True, 1 << 40, dtype=torch.uint8); "
+        "(folder / 'tokens').unlink(); tokens[4] = 7; box.x, box.y = tokens[:4], tokens[1:5]"
+    )
+    job = Job(monkeypatch, tmp_path, LOOP, ("", change, "box.y.tolist()"))
+    job.start(fail_after=8)
+    assert job.start()[1] == [0, 0, 0, 7]
 
 
 class Attention(torch.nn.Module):

@@ -245,7 +245,7 @@ class HeldGraph(ObjectGraph):
             if is_watched or is_settings_class(cls) or not is_unsaved_library_object(value):
                 continue
             scalars = {name for name, one in vars(value).items() if type(one) in SCALARS}
-            if found := (scalars & self.assigned.names).difference(
+            if found := (scalars & self.assigned.settings).difference(
                 *map(origins.reassigned_by, cls.__mro__)
             ):
                 self._only_names[id(value)] = found

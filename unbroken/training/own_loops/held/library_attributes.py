@@ -24,6 +24,7 @@ from typing import Any
 
 from torch import nn
 
+from unbroken.core.redaction import names_secret
 from unbroken.state.discovery import entries, origins
 
 _ASSIGNED = re.compile(r"\.(?<!\bself\.)(\w+) *[-+*/]?=(?!=)")
@@ -35,17 +36,22 @@ class AssignedNames:
 
     Attributes:
         names: The attributes, on any object.
-        by_namespace: The attributes of each library's module or class. Python's own library and
+        settings: Those that name no secret. A renewed `openai.api_key` must not be stored.
+        by_namespace: The settings of each library's module or class. Python's own library and
             the trackers are left out, because `sys.stdout` and the like describe the process.
     """
 
     def __init__(self) -> None:
         self.names: set[str] = set()
+        self.settings: set[str] = set()
         self.by_namespace: dict[Any, set[str]] = defaultdict(set)
         for module in list(sys.modules.values()):
             if type(module) is ModuleType and origins.is_from_project(module):
                 for owner, name in _assignments_in(vars(module).get("__file__") or ""):
                     self.names.add(name)
+                    if names_secret(name):
+                        continue
+                    self.settings.add(name)
                     if _is_library_namespace(found := _resolve(owner, vars(module))):
                         self.by_namespace[found].add(name)
 
