@@ -2,6 +2,9 @@
 
 A script starts rank 1 with `subprocess.Popen`, and goes on as rank 0. If rank 1 is killed during
 its imports, no collective fails, and rank 0 waits at the rendezvous for half an hour.
+
+A rank's *helper*, such as a sandbox that runs generated code, inherits RANK and so looks like a
+rank too. Nobody waits for it, and the script may kill it on purpose.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from unbroken.cluster.pool.member_exits import MemberExits
-from unbroken.core.host.os import exiting_code, is_alive, reaped_code
+from unbroken.core.host.os import exiting_code, is_alive, reaped_code, stat_fields
 from unbroken.core.ports import Clock
 from unbroken.worker.attached_link import RankBegan
 
@@ -42,6 +45,8 @@ class EarlyRanks:
 
     def add(self, pid: int, began: RankBegan, parents_words: Iterable[str]) -> None:
         """Watch a rank. `parents_words` include the script of the program that has started it."""
+        if self._is_below_rank(began.parent):
+            return
         if began.script in map(os.path.basename, parents_words):
             self._like_parent.add(pid)
         self._ranks[pid] = began
@@ -51,29 +56,37 @@ class EarlyRanks:
     def awaited(self, members: Collection[int]) -> list[LostRank]:
         """Return, once, the killed ranks whose peers still wait. `members` have begun to train."""
         self._ended |= self._exits.collect(
-            lambda: self._ranks.keys() - members - self._ended, self._note_exits
+            lambda: self._ranks.keys() - members - self._ended,
+            lambda pidfds: self._note_exits(pidfds, members),
         )
         due_s = self._clock.monotonic() - NOTICED_WITHIN_S
         due = [one for one in self._lost if one.at_s <= due_s]
         del self._lost[: len(due)]
         return [one for one in due if any(map(is_alive, one.peers))]
 
-    def _note_exits(self, pidfds: Mapping[int, int]) -> None:
+    def _is_below_rank(self, parent: int) -> bool:
+        """A shell or a pool's worker may stand between a rank and its helper."""
+        while parent not in self._ranks and (fields := stat_fields(parent)):
+            parent = int(fields[1])
+        return parent in self._ranks
+
+    def _note_exits(self, pidfds: Mapping[int, int], members: Collection[int]) -> None:
         for pid, fd in pidfds.items():
             if (code := exiting_code(pid) or reaped_code(fd) or 0) < 0:
                 began = self._ranks[pid]
-                peers = list(filter(is_alive, self._peers(pid)))
+                peers = list(filter(is_alive, self._peers(pid, members)))
                 self._lost.append(LostRank(pid, began, code, self._clock.monotonic(), peers))
 
-    def _peers(self, pid: int) -> list[int]:
-        """A rank's helper inherits RANK, but has no peers: a script may kill it on purpose."""
+    def _peers(self, pid: int, members: Collection[int]) -> list[int]:
+        """Return the other ranks. A script that is rank 0 itself has helpers with that number."""
         began = self._ranks[pid]
-        if began.parent in self._ranks:
+        if began.rank == 0 and began.parent in members:
             return []
         group = {
             other: one.rank
             for other, one in self._ranks.copy().items()
             if (one.parent, one.script) == (began.parent, began.script)
         }
+        peers = [other for other, rank in group.items() if rank != began.rank]
         is_parent_a_rank = pid in self._like_parent and 0 not in group.values()
-        return [*group, began.parent] if is_parent_a_rank else [*group]
+        return [*peers, began.parent] if is_parent_a_rank else peers

@@ -10,11 +10,10 @@ from unbroken.cluster.pool import early_ranks
 from unbroken.core.ports import SystemClock
 from unbroken.worker.attached_link import RankBegan
 
-pytestmark = pytest.mark.long
-
 OWN = "main.py"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("children", "is_member", "is_awaited"),
     [
@@ -44,3 +43,43 @@ def test_the_first_child_is_killed(monkeypatch, children, is_member, is_awaited)
         for process in processes:
             process.kill()
             process.wait()
+
+
+class FirstExit:
+    """Stands in for `MemberExits`. Only process 100 has exited."""
+
+    def watch(self, pid):
+        pass
+
+    def collect(self, living, on_exits):
+        ended = living() & {100}
+        on_exits(dict.fromkeys(ended, -1))
+        return ended
+
+
+@pytest.mark.parametrize(
+    ("processes", "members", "is_awaited"),
+    [
+        pytest.param({100: (1, OWN, 10)}, [], True, id="the parent is rank 0"),
+        pytest.param({100: (1, OWN, 10)}, [10], True, id="the parent has begun"),
+        pytest.param({100: (0, OWN, 10), 11: (1, OWN, 10)}, [], True, id="the parent waits"),
+        pytest.param({100: (0, "a.py", 10), 11: (1, "a.py", 10)}, [], True, id="another script"),
+        pytest.param({100: (0, "-c", 10), 11: (0, "-c", 10)}, [10], False, id="two sandboxes"),
+        pytest.param({100: (0, "-c", 20), 11: (0, "-c", 20)}, [10], False, id="those of a pool"),
+        pytest.param({11: (1, OWN, 10), 100: (0, OWN, 10)}, [10, 11], False, id="rank 0's own"),
+        pytest.param({11: (1, OWN, 10), 100: (1, OWN, 21)}, [10, 11], False, id="in rank 1's pool"),
+    ],
+)
+def test_a_killed_helper_is_no_lost_rank(monkeypatch, processes, members, is_awaited):
+    """`processes` has the rank, the script and the parent of each. 20 and 21 are pools."""
+    parents = {10: 1, 20: 10, 21: 11} | {pid: one[2] for pid, one in processes.items()}
+    monkeypatch.setattr(early_ranks, "NOTICED_WITHIN_S", 0)
+    monkeypatch.setattr(early_ranks, "MemberExits", FirstExit)
+    monkeypatch.setattr(early_ranks, "exiting_code", lambda _: -signal.SIGKILL)
+    monkeypatch.setattr(early_ranks, "is_alive", lambda pid: pid != 100)
+    stats = {pid: ["S", str(parent)] for pid, parent in parents.items()}
+    monkeypatch.setattr(early_ranks, "stat_fields", lambda pid: stats.get(pid, []))
+    ranks = early_ranks.EarlyRanks(SystemClock())
+    for pid, (rank, script, parent) in processes.items():
+        ranks.add(pid, RankBegan(rank, script, parent=parent), [OWN])
+    assert [one.pid for one in ranks.awaited(members)] == [100] * is_awaited
