@@ -310,9 +310,13 @@ class JobFiles:
         return self.unfinished.begin(path, new[-1] if new else "")
 
     def note_temporary(self, path: str) -> None:
-        """Have a restart remove a file from `tempfile`, unless a snapshot comes first."""
+        """Have a restart remove a step's file from `tempfile`, unless a snapshot comes first.
+
+        Outside a training, it may belong to a finished cache whose index names it.
+        """
         is_repeated = not self.record.storage.is_paused and self._unprotected_section is None
-        if is_repeated and os.path.dirname(path) != tempfile.gettempdir():
+        is_undone = is_repeated and is_training(self.record.section)
+        if is_undone and os.path.dirname(path) != tempfile.gettempdir():
             self.unfinished.note_temporary(path)
             if self.phase in STEPS and threading.current_thread() is threading.main_thread():
                 self.undo.created(path, *self.record.moment)

@@ -108,3 +108,14 @@ def test_a_lost_steps_atomic_save_does_not_get_its_temporary_name_back(job):
                 os.replace(name, "newest.pt")
             job.finish()
     assert os.listdir() == ["newest.pt"]
+
+
+def test_a_finished_cache_with_a_random_name_outlives_a_kill_in_the_set_up(job):
+    os.mkdir("cache")
+    for _ in range(2):
+        with job.start():
+            if not os.path.exists("cache/index"):
+                with tempfile.NamedTemporaryFile(dir="cache", delete=False) as file:
+                    file.write(b"tokens")
+                Path("cache/index").write_text(file.name)
+            assert Path(Path("cache/index").read_text()).read_bytes() == b"tokens"
