@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import subprocess
 from collections.abc import Callable, Iterator
@@ -25,6 +26,8 @@ from unbroken.worker.job_files.process import JobFiles
 from unbroken.worker.record.hook import Hook
 
 _COPIERS = ("cp", "mv", "rsync")
+_QUOTED_OPERATOR = re.compile(r"""(["'])[;&|>]+\1""")
+"""As in `grep -c ">" genes.fasta`. The lexer drops the quotes, and would leave a redirection."""
 
 
 def hook_unseen_changes(patches: ExitStack, files: JobFiles) -> None:
@@ -49,7 +52,9 @@ def hook_unseen_changes(patches: ExitStack, files: JobFiles) -> None:
         return original(command)
 
     def connect(original: Callable[..., Any], database: Any, *args: Any, **kwargs: Any) -> Any:
-        path = os.path.abspath(os.fsdecode(database).removeprefix("file:").partition("?")[0])
+        path = ""
+        with contextlib.suppress(OSError, TypeError):  # the call itself reports it, if it matters
+            path = os.path.abspath(os.fsdecode(database).removeprefix("file:").partition("?")[0])
 
         def authorize(action: int, table: str, *_: object) -> int:
             if action == sqlite3.SQLITE_DELETE:  # also for DROP TABLE
@@ -58,7 +63,10 @@ def hook_unseen_changes(patches: ExitStack, files: JobFiles) -> None:
 
         record.call(files.killed_attempt.before_use, path)
         connection = original(database, *args, **kwargs)
-        if files.is_replaying:
+        # A callback waits for the GIL under the connection's mutex. Another thread that uses the
+        # connection waits for that mutex under the GIL, so both would hang.
+        has_one_thread = args[3] if len(args) > 3 else kwargs.get("check_same_thread", True)
+        if files.is_replaying and has_one_thread:
             connection.set_authorizer(authorize)  # it runs only when a statement is compiled
         return connection
 
@@ -77,7 +85,8 @@ def _targets(command: Any, folder: Any) -> Iterator[str]:
     with contextlib.suppress(ValueError, TypeError):  # the call itself reports it
         if isinstance(command, list | tuple):
             command = shlex.join(map(os.fsdecode, command))
-        lexer = shlex.shlex(os.fsdecode(command), posix=True, punctuation_chars=True)
+        text = _QUOTED_OPERATOR.sub("''", os.fsdecode(command))
+        lexer = shlex.shlex(text, posix=True, punctuation_chars=True)
         lexer.whitespace_split = True
         base, words = os.fsdecode(folder or "."), [""]
         for word in [*lexer, ";"]:

@@ -1,6 +1,9 @@
 """What a repeated set-up changes through a child process is repaired like its own writes."""
 
+import contextlib
 import os
+import sqlite3
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +18,7 @@ from tests.rigs.recorded import natively
         ("mkdir -p out && cp -f old/backup.pt out/; sync", True),
         ("cd out; date >backup.pt", True),
         ("cp out/backup.pt first.pt", False),
+        ("grep -c '>' out/backup.pt", False),
         ("python evaluate.py out/backup.pt >> scores", False),
     ],
 )
@@ -29,3 +33,36 @@ def test_a_later_copy_outlives_the_repeat_of_an_earlier_one(job, monkeypatch, co
             for _ in job.steps(2):
                 natively(job, backup.write_bytes, b"trained")
     assert backup.read_bytes() == (b"trained" if is_own else b"other")
+
+
+@pytest.mark.parametrize(
+    ("args", "options", "is_watched"),
+    [((), {}, True), ((), {"check_same_thread": False}, False), ((5, 0, "", False), {}, False)],
+)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_connection_that_threads_may_share_gets_no_callback(job, args, options, is_watched):
+    """With one, two threads that use the connection at the same time would hang for good."""
+    callbacks = []
+
+    class Connection(sqlite3.Connection):
+        set_authorizer = staticmethod(callbacks.append)
+
+    if args and sys.version_info >= (3, 15):
+        pytest.skip("these arguments are keyword-only")
+    for _ in range(2):
+        with job.start():
+            sqlite3.connect("metrics.db", *args, factory=Connection, **options).close()
+            job.train()
+    assert len(callbacks) == is_watched
+
+
+def test_a_database_in_memory_needs_no_working_directory(job, tmp_path, monkeypatch):
+    for _ in range(2):
+        with job.start():
+            with monkeypatch.context() as patch:
+                (tmp_path / "gone").mkdir()
+                patch.chdir(tmp_path / "gone")
+                (tmp_path / "gone").rmdir()
+                with contextlib.closing(sqlite3.connect(":memory:")) as base:
+                    assert base.execute("select 1").fetchall() == [(1,)]
+            job.train()
