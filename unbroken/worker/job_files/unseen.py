@@ -66,7 +66,10 @@ def hook_unseen_changes(patches: ExitStack, files: JobFiles) -> None:
         # A callback waits for the GIL under the connection's mutex. Another thread that uses the
         # connection waits for that mutex under the GIL, so both would hang.
         has_one_thread = args[3] if len(args) > 3 else kwargs.get("check_same_thread", True)
-        if files.is_replaying and has_one_thread:
+        # A factory's own code may have set an authorizer, and SQLite has only one.
+        factory = args[4] if len(args) > 4 else kwargs.get("factory", sqlite3.Connection)
+        is_plain = factory.__init__ is sqlite3.Connection.__init__
+        if files.is_replaying and has_one_thread and is_plain:
             connection.set_authorizer(authorize)  # it runs only when a statement is compiled
         return connection
 

@@ -66,3 +66,17 @@ def test_a_database_in_memory_needs_no_working_directory(job, tmp_path, monkeypa
                 with contextlib.closing(sqlite3.connect(":memory:")) as base:
                     assert base.execute("select 1").fetchall() == [(1,)]
             job.train()
+
+
+def test_the_authorizer_of_a_connection_factory_stays(job):
+    class ReadOnly(sqlite3.Connection):
+        def __init__(self, *args, **options):
+            super().__init__(*args, **options)
+            self.set_authorizer(lambda *_: sqlite3.SQLITE_DENY)
+
+    for _ in range(2):
+        with job.start():
+            base = sqlite3.connect("metrics.db", factory=ReadOnly)
+            with contextlib.closing(base), pytest.raises(sqlite3.DatabaseError, match="authorized"):
+                base.execute("create table metrics (loss)")
+            job.train()
