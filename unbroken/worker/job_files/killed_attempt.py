@@ -7,6 +7,7 @@ attempt begins by setting aside all files that the killed one has created.
 The record does not list what native code or a pool's workers have written. Such a *leftover* does
 no harm if it is only overwritten. If the second attempt looks at one, or starts another program
 that could, it is killed too. The launcher then lets no training begin (`preparations.py`).
+A file in a shared cache is a leftover too: other jobs may be reading it, so it must not be moved.
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 import signal
 import stat
 from collections.abc import Callable
 
+from unbroken.core.host.os import try_lock
 from unbroken.core.log import logger
-from unbroken.core.ports import SystemClock, unix_time
+from unbroken.core.ports import SystemClock, unix_time, whole_environment
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.versions import CLOCK_SKEW_S, below, status_of
 from unbroken.worker.record.callers import is_importing_library, job_caller
@@ -31,6 +34,8 @@ KILLED_ATTEMPT = "UNBROKEN_KILLED_ATTEMPT"
 
 `expect_training` removes it.
 """
+
+_CACHE_VARIABLE = re.compile(r"(^|_)CACHE(_|$)|^(HF|TORCH)_HOME$")
 
 
 def begin_second_attempt(began_s: float) -> None:
@@ -73,21 +78,24 @@ class KilledAttempt:
             )
         )
         created = {one.path for one in entries if isinstance(one, Output) and not one.existed}
+        own = created - _in_shared_caches(created)
         folders = sorted(
-            (path for path in created if os.path.isdir(path) and not os.path.islink(path)),
+            (path for path in own if os.path.isdir(path) and not os.path.islink(path)),
             reverse=True,
         )
         # Its new files may be all that is left of an input that it has moved or removed.
         removed = {one.path for one in entries if isinstance(one, Removed)} - created
-        unknown = (path for folder in folders for path in below(folder) if path not in created)
+        unknown = (path for folder in folders for path in below(folder) if path not in own)
         if path := min(removed, default=""):
             end_second_attempt(f"it has moved or removed {path}")
-        elif saved := [path for path in created if is_of_kind(path, Kind.PROGRESS)]:
+        elif saved := [path for path in own if is_of_kind(path, Kind.PROGRESS)]:
             end_second_attempt(f"{min(saved)} may be the checkpoint of an unknown framework")
         elif path := next(unknown, ""):
             end_second_attempt(f"it may have left {path} unfinished")
+        elif path := min(filter(_is_held_lock, own), default=""):
+            end_second_attempt(f"another process has locked {path}, and may be using its files")
         else:
-            set_aside(sorted(filter(os.path.lexists, created.difference(folders))))
+            set_aside(sorted(filter(os.path.lexists, own.difference(folders))))
             for folder in folders:
                 with contextlib.suppress(OSError):
                     os.rmdir(folder)
@@ -113,6 +121,31 @@ class KilledAttempt:
         if stat.S_ISDIR(status.st_mode):  # anyone may have changed /tmp or the working directory
             return not (status.st_mode & stat.S_ISVTX or path in parents(os.getcwd() + os.sep))
         return stat.S_ISREG(status.st_mode) and not is_of_kind(path, Kind.LOCK, Kind.LOG)
+
+
+def _in_shared_caches(paths: set[str]) -> set[str]:
+    """Return the paths in `~/.cache`, `$HF_HOME` and the like.
+
+    A lock does not count. It is never a leftover, so a program that finds it could skip its work.
+    """
+    caches = {
+        os.path.abspath(os.path.expanduser(value))
+        for name, value in whole_environment().items()
+        if value and _CACHE_VARIABLE.search(name)
+    }
+    return {
+        path
+        for path in paths
+        if (is_of_kind(path, Kind.LIBRARY) or not caches.isdisjoint((path, *parents(path))))
+        and not is_of_kind(path, Kind.LOCK)
+    }
+
+
+def _is_held_lock(path: str) -> bool:
+    if is_of_kind(path, Kind.LOCK) and os.path.isfile(path):
+        with contextlib.suppress(OSError), open(path, "rb+") as file:
+            return not try_lock(file.fileno(), required=False)
+    return False
 
 
 def _is_programs_call() -> bool:

@@ -1,5 +1,7 @@
 """The second attempt of a killed preparation finds the files as the first one did, or ends."""
 
+import contextlib
+import fcntl
 import os
 import sqlite3
 import time
@@ -62,6 +64,34 @@ def test_a_file_that_is_not_made_again_stays_aside(attempts, job):
     attempts(lambda: Path("part-1").write_text("half"), lambda: Path("part-2").write_text("whole"))
     assert files() == {"part-2": b"whole"}
     assert b"half" in files(job.run).values()
+
+
+@pytest.mark.parametrize("cache", [".cache/clip", "hub"])
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_download_in_a_shared_cache_stays_for_other_jobs(attempts, monkeypatch, cache, is_used):
+    def download():
+        Path(cache, "vocab.part").write_text("whole")
+        os.rename(f"{cache}/vocab.part", f"{cache}/vocab")
+
+    os.makedirs(cache)
+    monkeypatch.setenv("HF_HOME", os.path.abspath("hub"))
+    with pytest.raises(Killed) if is_used else contextlib.nullcontext():
+        attempts(download, lambda: is_used and os.path.exists(f"{cache}/vocab"))
+    assert Path(cache, "vocab").read_text() == "whole"
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_nothing_is_set_aside_once_another_job_has_taken_the_lock(attempts, job, is_held):
+    def first():
+        Path("data.lock").write_text("")
+        Path("train.bin").write_text("1")
+        lock = other_job.enter_context(natively(job, open, "data.lock"))
+        fcntl.flock(lock, fcntl.LOCK_EX if is_held else fcntl.LOCK_UN)
+
+    outcome = pytest.raises(Killed) if is_held else contextlib.nullcontext()
+    with contextlib.ExitStack() as other_job, outcome:
+        attempts(first, lambda: None)
+    assert files() == ({"data.lock": b"", "train.bin": b"1"} if is_held else {})
 
 
 def test_an_unknown_frameworks_checkpoint_stays(attempts):
