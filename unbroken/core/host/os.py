@@ -753,14 +753,19 @@ class ProcessFacts(NamedTuple):
         return bool(self.caught >> (sig - 1) & 1)
 
 
+def start_ticks(pid: int) -> int:
+    """Return when a process was started, in clock ticks since boot, or 0 if /proc does not say."""
+    fields = stat_fields(pid)
+    return int(fields[_STAT_START_TIME]) if len(fields) > _STAT_START_TIME else 0
+
+
 def process_age_s(pid: int) -> float:
     """Return the seconds since a process was started, or 0 if /proc does not say.
 
     psutil's `create_time` is up to a second early, because it adds a boot time in whole seconds.
     """
-    if len(fields := stat_fields(pid)) <= _STAT_START_TIME:
+    if not (ticks := start_ticks(pid)):
         return 0.0
-    ticks = int(fields[_STAT_START_TIME])
     return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK"))
 
 

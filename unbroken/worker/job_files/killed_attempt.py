@@ -20,7 +20,7 @@ import signal
 import stat
 from collections.abc import Callable
 
-from unbroken.core.host.os import try_lock
+from unbroken.core.host.os import start_ticks, try_lock
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, unix_time, whole_environment
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
@@ -30,7 +30,7 @@ from unbroken.worker.record.entries import Output, Removed, Started
 from unbroken.worker.record.launch_record import LaunchRecord
 
 KILLED_ATTEMPT = "UNBROKEN_KILLED_ATTEMPT"
-"""The pid of the second attempt, and the times at which the killed one began and ended.
+"""The second attempt's pid and `start_ticks`, and when the killed attempt began and ended.
 
 `expect_training` removes it.
 """
@@ -42,15 +42,20 @@ def begin_second_attempt(began_s: float) -> None:
     """Tell this process and its children of the killed attempt, which began at this time."""
     clock = SystemClock()
     clock.sleep(CLOCK_SKEW_S)  # a file server's clock may be ahead
-    os.environ[KILLED_ATTEMPT] = f"{os.getpid()} {began_s} {unix_time(clock)}"
+    pid = os.getpid()
+    os.environ[KILLED_ATTEMPT] = f"{pid} {start_ticks(pid)} {began_s} {unix_time(clock)}"
     clock.sleep(CLOCK_SKEW_S)  # or behind
 
 
 def end_second_attempt(reason: str) -> None:
     """End the second attempt as the first one has ended. Any other process just goes on."""
-    if attempt := os.environb.get(KILLED_ATTEMPT.encode()):
+    if not (attempt := os.environb.get(KILLED_ATTEMPT.encode())):
+        return
+    pid, ticks = map(int, attempt.split()[:2])
+    if start_ticks(pid) == ticks:  # a child may outlive the attempt, whose pid is then free
         logger.warning(f"the killed preparation cannot be repeated safely, because {reason}")
-        os.kill(int(attempt.split()[0]), signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 class KilledAttempt:
@@ -58,8 +63,8 @@ class KilledAttempt:
 
     def __init__(self, record: LaunchRecord) -> None:
         self._record = record
-        attempt = os.environb.get(KILLED_ATTEMPT.encode(), b"0 0 0")
-        self._pid, self._began_s, self._ended_s = map(float, attempt.split())
+        attempt = os.environb.get(KILLED_ATTEMPT.encode(), b"0 0 0 0")
+        self._pid, _, self._began_s, self._ended_s = map(float, attempt.split())
 
     @property
     def is_guarded(self) -> bool:

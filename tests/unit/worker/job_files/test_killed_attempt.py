@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.recorded import append, files, natively
+from unbroken.core.host import os as host
+from unbroken.worker.job_files import killed_attempt
 from unbroken.worker.job_files.killed_attempt import KILLED_ATTEMPT
 
 
@@ -37,7 +39,8 @@ def attempts(job, monkeypatch):
         with job.start():
             first()
         with monkeypatch.context() as patch:
-            patch.setenv(KILLED_ATTEMPT, f"{os.getpid()} {began_s} {next_file_time()}")
+            process = f"{os.getpid()} {host.start_ticks(os.getpid())}"
+            patch.setenv(KILLED_ATTEMPT, f"{process} {began_s} {next_file_time()}")
             patch.setattr(os, "kill", kill)
             with job.start():
                 second()
@@ -159,3 +162,22 @@ def test_nothing_is_set_aside_if_that_would_not_undo_the_attempt(attempts, job, 
     with pytest.raises(Killed):
         attempts(first, lambda: None)
     assert len(files("data")) == 4
+
+
+@pytest.mark.parametrize("state", ["alive", "exiting", "gone", "reused"])
+def test_a_child_that_outlives_the_attempt_kills_no_other_process(monkeypatch, state):
+    def kill(pid, _):
+        if state in ("exiting", "gone"):
+            raise ProcessLookupError
+        killed.append(pid)
+
+    killed = []
+    monkeypatch.setenv(KILLED_ATTEMPT, "")
+    monkeypatch.setattr(killed_attempt, "CLOCK_SKEW_S", 0)
+    killed_attempt.begin_second_attempt(0)
+    own = host.stat_fields(os.getpid())
+    fields = {"gone": [], "reused": ["1"] * len(own)}.get(state, own)
+    monkeypatch.setattr(host, "stat_fields", lambda _: fields)
+    monkeypatch.setattr(os, "kill", kill)
+    killed_attempt.end_second_attempt("it looks at a leftover")
+    assert killed == [os.getpid()] * (state == "alive")
