@@ -193,7 +193,7 @@ EDITED_SCRIPT = Declaration(
 
 UNSEEN_CHANGES = Declaration(
     Feature.RECORD,
-    "subprocess.Popen.__init__ os.system sqlite3.{connect,dbapi2.connect}",
+    "subprocess.Popen.{__init__,wait} os.system sqlite3.{connect,dbapi2.connect}",
     "Tell what repeated code changes through other programs or SQLite from what other jobs "
     "change. A first start has none of these.",
     ALWAYS,

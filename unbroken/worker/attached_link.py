@@ -166,11 +166,13 @@ class Updating(_Request, frozen=True):
     """Repeated code is about to touch a file, or to open it for a change that keeps its bytes.
 
     Attributes:
-        is_own: A child process is about to replace it instead, so it is the job's.
+        is_target: A child process may be about to replace it instead.
+        is_own: That child has done so, and the file is therefore the job's.
         table: It is a database, and the code deletes from this table.
     """
 
     path: str
+    is_target: bool = False
     is_own: bool = False
     table: str = ""
 

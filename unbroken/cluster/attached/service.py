@@ -343,7 +343,12 @@ class AttachedCommand:
             case messages.Clearing() if self._runs.notes():
                 self._keeper.remove_new(request.path)
             case messages.Updating() if self._runs.notes():
-                self._keeper.before_update(request.path, is_own=request.is_own, table=request.table)
+                self._keeper.before_update(
+                    request.path,
+                    is_target=request.is_target,
+                    is_own=request.is_own,
+                    table=request.table,
+                )
             case messages.Disowning():
                 self._skipped.add(os.path.realpath(request.path))
             case messages.Overwriting():

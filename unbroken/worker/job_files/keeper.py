@@ -276,7 +276,9 @@ class FileKeeper:
         if in_place and any(kept.is_linked for kept in versions):
             detach(path)
 
-    def before_update(self, path: str, *, is_own: bool = False, table: str = "") -> None:
+    def before_update(
+        self, path: str, *, is_target: bool = False, is_own: bool = False, table: str = ""
+    ) -> None:
         """Copy a result that repeated code is about to change in place, such as a mapped buffer.
 
         The backup may have only a hard link, which would change with the file. `Updating` describes
@@ -288,9 +290,9 @@ class FileKeeper:
             self._emptied.add((path, table))
         if is_own:
             kept = self._backup.files[path] = replace(kept, is_own=True, is_result=True)
-        if not kept.is_result:
+        if not (kept.is_result or is_target):
             return
-        if not kept.is_stream:  # other jobs may share a stream, so it is never rolled back
+        if kept.is_result and not kept.is_stream:  # other jobs may share a stream
             self._updated.add(path)
         has_room = kept.size <= min(STREAM_BYTES, spare_bytes(os.path.dirname(kept.copy)))
         if kept.is_linked and kept.is_whole and has_room:

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import sqlite3
+import subprocess
 import sys
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from tests.rigs.recorded import natively
     [
         ("cp first.pt out/backup.pt", True),
         ("mkdir -p out && cp -f old/backup.pt out/; sync", True),
+        ("cp first.pt out/backup.pt 2>/dev/null", True),
+        ("cp first.pt out/backup.pt >copy.log 2>&1", True),
         ("cd out; date >backup.pt", True),
         ("cp out/backup.pt first.pt", False),
         ("grep -c '>' out/backup.pt", False),
@@ -33,6 +36,49 @@ def test_a_later_copy_outlives_the_repeat_of_an_earlier_one(job, monkeypatch, co
             for _ in job.steps(2):
                 natively(job, backup.write_bytes, b"trained")
     assert backup.read_bytes() == (b"trained" if is_own else b"other")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "cp -n first.pt out/best.pt",
+        "cp -u first.pt out/best.pt",
+        "cp -t archive first.pt out/best.pt",
+        "[ -e out/best.pt ] || cp first.pt out/best.pt",
+    ],
+)
+def test_another_jobs_write_stays_if_the_child_has_not_touched_the_file(job, monkeypatch, command):
+    best = Path("out/best.pt")
+    monkeypatch.setattr(os, "system", lambda _: 0)
+    for step in (0, 2):
+        with job.start():
+            os.makedirs("out", exist_ok=True)
+            os.system(command)
+            natively(job, best.write_bytes, b"another job's")
+            job.train(step)
+            for _ in job.steps(2):
+                natively(job, best.write_bytes, b"trained")
+    assert best.read_bytes() == b"another job's"
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_popens_write_counts_once_the_script_has_waited(job, monkeypatch, is_written):
+    def start(process, *_, **__):
+        process.returncode = 0
+        if is_written:
+            natively(job, best.write_bytes, b"first")
+
+    best = Path("out/best.pt")
+    monkeypatch.setattr(subprocess.Popen, "__init__", start)
+    for step in (0, 2):
+        with job.start():
+            os.makedirs("out", exist_ok=True)
+            assert subprocess.Popen(["cp", "-u", "first.pt", best]).wait(timeout=1) == 0
+            natively(job, best.write_bytes, b"other")
+            job.train(step)
+            for _ in job.steps(2):
+                natively(job, best.write_bytes, b"trained")
+    assert best.read_bytes() == (b"trained" if is_written else b"other")
 
 
 @pytest.mark.parametrize(
