@@ -398,6 +398,15 @@ TRACKERS = Declaration(
     is_optional=True,
 )
 
+RENDEZVOUS = Declaration(
+    Feature.ATTACH,
+    "torch.distributed.{init_process_group,distributed_c10d.init_process_group}",
+    "Notice that the ranks which a script has started wait for one that was killed.",
+    ALWAYS,
+    is_permanent=True,
+    is_optional=True,
+)
+
 HYDRA_ERRORS = Declaration(
     Feature.ATTACH,
     "hydra._internal.utils.run_and_report",

@@ -52,6 +52,12 @@ class RankBegan(_Request, frozen=True):
     parent: int = field(default_factory=os.getppid)
 
 
+class Rendezvous(_Request, frozen=True):
+    """A process that no launcher has started enters `init_process_group`, or leaves it."""
+
+    is_waiting: bool
+
+
 class Exited(_Request, frozen=True):
     """A placeholder's program has ended. The answer may take as long as an outage.
 
@@ -218,7 +224,9 @@ AboutFiles = (
     | Updating
     | Overwriting
 )
-Request = RankBegan | Exited | MayTrain | Waiting | Disowning | AboutTraining | AboutFiles
+Request = (
+    RankBegan | Rendezvous | Exited | MayTrain | Waiting | Disowning | AboutTraining | AboutFiles
+)
 
 
 class Answer(Struct, kw_only=True):

@@ -38,7 +38,7 @@ from unbroken.core.host.os import (
     wait_any,
 )
 from unbroken.core.ports import Clock, whole_environment
-from unbroken.worker.attached_link import Answer, RankBegan, Request
+from unbroken.worker.attached_link import Answer, RankBegan, Rendezvous, Request
 from unbroken.worker.last_words import OUTPUT_SUFFIX
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
@@ -175,6 +175,9 @@ class CommandPool(WorkerPool):
         if isinstance(request, RankBegan):
             parent = self._command.programs.get(request.placeholder)
             self._early_ranks.add(pid, request, [parent.script] if parent else self.setup.argv)
+            return Answer()
+        if isinstance(request, Rendezvous):
+            self._early_ranks.note_rendezvous(pid, is_waiting=request.is_waiting)
             return Answer()
         return self._placeholders.answer(pid, request)
 

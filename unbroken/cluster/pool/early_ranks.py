@@ -3,6 +3,9 @@
 A script starts rank 1 with `subprocess.Popen`, and goes on as rank 0. If rank 1 is killed during
 its imports, no collective fails, and rank 0 waits at the rendezvous for half an hour.
 
+Only a peer that is inside `init_process_group` counts as waiting. Ranks that evaluate separate
+shards may never meet, or may have met already, and their script may well outlive the loss of one.
+
 A rank's *helper*, such as a sandbox that runs generated code, inherits RANK and so looks like a
 rank too. Nobody waits for it, and the script may kill it on purpose.
 """
@@ -33,7 +36,10 @@ class LostRank(NamedTuple):
 
 
 class EarlyRanks:
-    """Watches the ranks that a script has started, until they train. Any thread may call `add`."""
+    """Watches the ranks that a script has started, until they train.
+
+    Any thread may call `add` and `note_rendezvous`.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -42,6 +48,8 @@ class EarlyRanks:
         self._ended: set[int] = set()
         self._exits = MemberExits()
         self._lost: list[LostRank] = []
+        self._newest: dict[RankBegan, int] = {}
+        self._waiting_since_s: dict[int, float] = {}
 
     def add(self, pid: int, began: RankBegan, parents_words: Iterable[str]) -> None:
         """Watch a rank. `parents_words` include the script of the program that has started it."""
@@ -50,8 +58,16 @@ class EarlyRanks:
         if began.script in map(os.path.basename, parents_words):
             self._like_parent.add(pid)
         self._ranks[pid] = began
+        self._newest[began] = pid
         self._ended.discard(pid)
         self._exits.watch(pid)
+
+    def note_rendezvous(self, pid: int, *, is_waiting: bool) -> None:
+        """Note that a process has entered `init_process_group`, or has left it."""
+        if is_waiting:
+            self._waiting_since_s[pid] = self._clock.monotonic()
+        else:
+            self._waiting_since_s.pop(pid, None)
 
     def awaited(self, members: Collection[int]) -> list[LostRank]:
         """Return, once, the killed ranks whose peers still wait. `members` have begun to train."""
@@ -60,9 +76,16 @@ class EarlyRanks:
             lambda pidfds: self._note_exits(pidfds, members),
         )
         due_s = self._clock.monotonic() - NOTICED_WITHIN_S
-        due = [one for one in self._lost if one.at_s <= due_s]
-        del self._lost[: len(due)]
-        return [one for one in due if any(map(is_alive, one.peers))]
+        waiting = {pid for pid, since_s in self._waiting_since_s.copy().items() if since_s <= due_s}
+        due = [
+            one
+            for one in self._lost
+            if one.at_s <= due_s
+            and self._newest[one.began] == one.pid  # the script may have started that rank again
+            and any(map(is_alive, waiting.intersection(one.peers)))
+        ]
+        self._lost = [one for one in self._lost if one not in due and any(map(is_alive, one.peers))]
+        return due
 
     def _is_below_rank(self, parent: int) -> bool:
         """A shell or a pool's worker may stand between a rank and its helper."""

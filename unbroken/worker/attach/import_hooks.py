@@ -44,6 +44,7 @@ PATCHES = {
     "lightning_fabric.loggers.tensorboard": ".log_files:patch_logger_version",
     "torch.utils.tensorboard.writer": ".log_files:patch_tensorboard",
     "tensorboardX.writer": ".log_files:patch_tensorboard",
+    "torch.distributed.distributed_c10d": ".placeholder:patch_rendezvous",
     "hydra._internal.utils": ".placeholder:patch_hydra",
     "wandb": ".wandb_runs:patch_wandb",
     "mlflow.tracking.client": ".mlflow_runs:patch_mlflow",

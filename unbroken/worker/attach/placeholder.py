@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import io
 import os
 import resource
@@ -32,6 +33,7 @@ from unbroken.worker.attached_link import (
     Exited,
     MayTrain,
     RankBegan,
+    Rendezvous,
     Starting,
     ask,
     own_placeholder,
@@ -158,6 +160,27 @@ def patch_hydra(module: ModuleType) -> None:
             raise
 
     Patch(declared.HYDRA_ERRORS, module, run_and_report=run_and_remember)
+
+
+def patch_rendezvous(module: ModuleType) -> None:
+    """Tell the launcher when a rank that the script has started waits for its peers."""
+    init = module.init_process_group
+
+    @functools.wraps(init)
+    def init_process_group(*args: Any, **kwargs: Any) -> Any:
+        attachment = attachment_in_force()
+        if attachment is None or attachment.is_rank or attachment.is_managed:
+            return init(*args, **kwargs)
+        ask(attachment.link, Rendezvous(is_waiting=True))
+        try:
+            return init(*args, **kwargs)
+        finally:
+            ask(attachment.link, Rendezvous(is_waiting=False))
+
+    # The package has the name too, if torch was imported before the hooks were installed.
+    for owner in (module, sys.modules.get("torch.distributed")):
+        if getattr(owner, "init_process_group", None) is init:
+            Patch(declared.RENDEZVOUS, owner, init_process_group=init_process_group)
 
 
 def _set_title(title: str) -> None:

@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
@@ -32,6 +33,8 @@ def test_the_first_child_is_killed(monkeypatch, children, is_member, is_awaited)
     try:
         for process, (rank, script) in zip(processes, children, strict=True):
             ranks.add(process.pid, RankBegan(rank, script, parent=os.getpid()), [f"src/{OWN}"])
+        for pid in [os.getpid(), *(process.pid for process in processes)]:
+            ranks.note_rendezvous(pid, is_waiting=True)
         first = processes[0].pid
         members = [first] * is_member
         assert not ranks.awaited(members)
@@ -82,4 +85,45 @@ def test_a_killed_helper_is_no_lost_rank(monkeypatch, processes, members, is_awa
     ranks = early_ranks.EarlyRanks(SystemClock())
     for pid, (rank, script, parent) in processes.items():
         ranks.add(pid, RankBegan(rank, script, parent=parent), [OWN])
+    for pid in parents:
+        ranks.note_rendezvous(pid, is_waiting=True)
     assert [one.pid for one in ranks.awaited(members)] == [100] * is_awaited
+
+
+@pytest.fixture
+def clock():
+    return SimpleNamespace(now_s=0.0)
+
+
+@pytest.fixture
+def pair(monkeypatch, clock):
+    """Rank 1 is killed at time 0. Rank 0, which is process 11, lives on."""
+    monkeypatch.setattr(early_ranks, "MemberExits", FirstExit)
+    monkeypatch.setattr(early_ranks, "exiting_code", lambda _: -signal.SIGKILL)
+    monkeypatch.setattr(early_ranks, "is_alive", lambda pid: pid != 100)
+    monkeypatch.setattr(early_ranks, "stat_fields", lambda _: [])
+    ranks = early_ranks.EarlyRanks(SimpleNamespace(monotonic=lambda: clock.now_s))
+    for rank, pid in enumerate([11, 100]):
+        ranks.add(pid, RankBegan(rank, "infer.py", parent=10), [OWN])
+    assert not ranks.awaited([])
+    return ranks
+
+
+def test_a_peer_that_just_works_on_waits_for_nobody(pair, clock):
+    clock.now_s = 600
+    assert not pair.awaited([])
+
+
+@pytest.mark.parametrize("then", ["waits", "meets the others", "the rank is started again"])
+def test_a_peer_may_reach_the_rendezvous_late(pair, clock, then):
+    clock.now_s = 600
+    assert not pair.awaited([])
+    pair.note_rendezvous(11, is_waiting=True)
+    assert not pair.awaited([])
+    if then == "meets the others":
+        pair.note_rendezvous(11, is_waiting=False)
+    elif then == "the rank is started again":
+        pair.add(101, RankBegan(1, "infer.py", parent=10), [OWN])
+    clock.now_s += early_ranks.NOTICED_WITHIN_S
+    assert [one.pid for one in pair.awaited([])] == [100] * (then == "waits")
+    assert not pair.awaited([])

@@ -11,12 +11,12 @@ import pytest
 
 from tests.rigs.attached_starts import begin_start
 from unbroken.agent import write_gate
-from unbroken.core.launch.attachment import ATTACHMENT
+from unbroken.core.launch.attachment import ATTACHMENT, Attachment
 from unbroken.core.ports import SystemClock
 from unbroken.integrations import verl, without_trainer
 from unbroken.patching.patch import applied_patches
 from unbroken.patching.phase import ProcessPhase
-from unbroken.worker.attach import import_hooks, log_files, remembered, trainings
+from unbroken.worker.attach import import_hooks, log_files, placeholder, remembered, trainings
 from unbroken.worker.link import ATTEMPT_VARIABLE
 
 
@@ -47,6 +47,21 @@ def imported(name, **members):
     target = import_hooks.PATCHES[name]
     getattr(import_hooks.module_of(target), target.partition(":")[2])(module)
     return module
+
+
+@pytest.mark.parametrize("is_rank", [False, True])
+def test_a_scripts_own_rank_tells_the_launcher_of_its_rendezvous(monkeypatch, is_rank):
+    def init_process_group(backend):
+        events.append(backend)
+        raise TimeoutError
+
+    events = []
+    monkeypatch.setenv(ATTACHMENT, Attachment(directory="run", is_rank=is_rank).encoded())
+    monkeypatch.setattr(placeholder, "ask", lambda _, request: events.append(request.is_waiting))
+    c10d = imported("torch.distributed.distributed_c10d", init_process_group=init_process_group)
+    with pytest.raises(TimeoutError):
+        c10d.init_process_group(backend="gloo")
+    assert events == (["gloo"] if is_rank else [True, "gloo", False])
 
 
 def class_with(**methods):
