@@ -118,7 +118,7 @@ def codec_of(owner: Any) -> AttributeCodec:
 
 def is_opaque_data(value: Any) -> bool:
     """Return True for a table of pandas or an array of objects. No summary looks into those."""
-    is_array = type(value) is np.ndarray and value.dtype.kind not in "biufUS"
+    is_array = type(value) is np.ndarray and not packing.has_plain_dtype(value)
     return is_array or library_data.is_table_class(type(value))
 
 

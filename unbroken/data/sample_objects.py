@@ -47,7 +47,7 @@ def _is_plain(value: Any, depth: int = 0) -> bool:
     if type(value) is torch.Tensor:
         return value.layout is torch.strided
     if type(value) is np.ndarray:
-        return value.dtype.kind in "biufUS"
+        return packing.has_plain_dtype(value)
     if type(value) not in (list, tuple, dict):
         return packing.encode(value) is not None
     parts = islice(value.items() if type(value) is dict else value, _NUM_COMPARED)

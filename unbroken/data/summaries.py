@@ -18,7 +18,7 @@ from xxhash import xxh3_128
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.state.discovery.library_data import is_table_class
-from unbroken.state.packing import SCALARS
+from unbroken.state.packing import SCALARS, has_plain_dtype
 from unbroken.state.tensors import host_bytes
 
 _FLAT_ITEMS = 1024
@@ -135,6 +135,6 @@ def _sample(collection: Any, count: int) -> list[Any]:
 def _is_host_array(value: Any) -> bool:
     """Return True for an array or a tensor whose items can be read without a copy."""
     if isinstance(value, np.ndarray):
-        return value.dtype.kind in "biufUS"
+        return has_plain_dtype(value)
     is_dense = type(value) is torch.Tensor and value.layout is torch.strided and not value.is_nested
     return is_dense and value.is_cpu and not value.is_quantized and value.is_contiguous()

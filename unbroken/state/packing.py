@@ -22,6 +22,11 @@ _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, se
 _FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, set, dict, int, float)}
 
 
+def has_plain_dtype(array: np.ndarray[Any, Any] | np.generic) -> bool:
+    """Return True for an array of booleans, real numbers or text, which `encode` can store."""
+    return array.dtype.kind in "biufUS"
+
+
 def fingerprint_of(value: Any) -> bytes | None:
     """Hash plain data, such as a batch of indices. Returns None for anything else."""
     data = encode(value)
@@ -104,7 +109,7 @@ def _pack(value: Any) -> Any:
             _pack(list(value)),
             _pack(list(value.values())),
         ]
-    if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufUS":
+    if (kind is np.ndarray or isinstance(value, np.generic)) and has_plain_dtype(value):
         return ["array", value.dtype.str, value.shape, value.tobytes()]
     if kind is torch.Tensor and value.layout is torch.strided:
         raw = np.frombuffer(tensors.host_bytes(value), np.uint8)
