@@ -121,6 +121,14 @@ class DeepWatch:
             for number, member in zip(block.numbers, block.members, strict=True)
             if library_data.is_settings_class(type(member))
         }
+        # A cache's results are no members, so a write into one counts as a change of the cache.
+        self._results = {
+            number: DeepWatch(results, {*seen})
+            for block in self._blocks
+            if block.reader is _QUEUES_AND_CACHES
+            for number, member in zip(block.numbers, block.members, strict=True)
+            if (results := python_containers.results_of(member))
+        }
         self._scanned_s = COST_CLOCK.monotonic()
         self._cost_s = (self._scanned_s - began_s) / 4  # a scan takes about that share of a walk
 
@@ -133,6 +141,10 @@ class DeepWatch:
         began_s = COST_CLOCK.monotonic()
         for block in self._blocks:
             self.written.update(block.pop_written())
+        for number in self._results.keys() - self.written:
+            self._results[number].scan()
+            if self._results[number].written:
+                self.written.add(number)
         self._scanned_s = COST_CLOCK.monotonic()
         self._cost_s = self._scanned_s - began_s
 
@@ -196,7 +208,7 @@ _TUPLES = _Reader(tuple.__len__, (tuple.__iter__,))
 _SETS = _Reader(set.__len__, (set.__iter__,))
 _WEAK_DICTS = _Reader(lambda value: 2 * len(value), (python_containers.items_of,))
 _QUEUES_AND_CACHES = _Reader(
-    lambda _: 1, (lambda value: [python_containers.items_of(value)],), entries.are_identical
+    lambda _: 1, (lambda value: [python_containers.references_of(value)],), entries.are_identical
 )
 _STAMPED = _Reader(lambda _: 1, (_stamp,), operator.eq)
 _WITH_DICT = _Reader(lambda _: 1, (lambda value: (object.__getattribute__(value, "__dict__"),),))

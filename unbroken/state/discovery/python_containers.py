@@ -32,6 +32,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import torch
 from torch import nn
 
+from unbroken.core.redaction import names_secret
 from unbroken.state.discovery import entries, origins
 from unbroken.state.generators import KINDS
 
@@ -41,7 +42,8 @@ _CACHE: Any = type(functools.cache(len))
 CLASSES = (*QUEUES, *WEAK_DICTS, contextvars.ContextVar, _CACHE)
 
 _DRAWS = re.compile(
-    r"rand|^(bernoulli|choices?|multinomial|normal|permutation|shuffle|uniform|orthogonal)_?$"
+    r"(?<![a-z])(get|u)?rand|"
+    r"^(bernoulli|choices?|multinomial|normal|permutation|shuffle|uniform|orthogonal)_?$"
 )
 _USES_QUEUE = re.compile(r"(?i)queue|\.put(_nowait)?\(")
 _may_vary: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
@@ -69,8 +71,23 @@ def items_of(value: Any) -> list[Any]:
         return []
     calls = list(_cached_calls(value))
     if calls and value not in _may_vary:
-        _may_vary[value] = _varies(value.__wrapped__, [*calls[0][0], *calls[0][1].values()], set())
+        function, (args, kwargs, result) = value.__wrapped__, calls[0]
+        varies = _varies(function, [*args, *kwargs.values()], set())
+        _may_vary[value] = varies and not _may_be_credential(function, result)
     return calls if _may_vary.get(value) else []
+
+
+def references_of(value: Any) -> list[Any]:
+    """Return objects that stay the same while a container does. A cache's `items_of` are new."""
+    if type(value) is not _CACHE:
+        return items_of(value)
+    calls = items_of(value)
+    return [one for args, kwargs, result in calls for one in (*args, *kwargs.values(), result)]
+
+
+def results_of(value: Any) -> list[Any]:
+    """Return the results of a cached function that are state, or [] for any other value."""
+    return [result for *_, result in items_of(value)] if type(value) is _CACHE else []
 
 
 def refill(value: Any, items: list[Any]) -> None:
@@ -143,6 +160,14 @@ def _varies(function: FunctionType, arguments: list[Any], seen: set[FunctionType
         )
         for one in (*used, *arguments[is_method:])
     )
+
+
+def _may_be_credential(function: FunctionType, result: Any) -> bool:
+    """Return True for text from a `get_token`, or from a function that draws its time to sleep."""
+    parts = [result, *(entries.read(result) or {}).values()]
+    parts += result if type(result) is tuple else ()
+    is_request = names_secret(function.__name__) or "sleep" in origins.names_in(function.__code__)
+    return is_request and any(type(one) in (str, bytes) for one in parts)
 
 
 def _cached_calls(cached: Any) -> Iterator[tuple[tuple[Any, ...], dict[str, Any], Any]]:

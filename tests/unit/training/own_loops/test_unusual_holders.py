@@ -4,14 +4,17 @@ Each group runs in a script's own loop, and in a callback of Lightning.
 """
 
 import functools
+import random
 import sys
 import threading
-from types import ModuleType
+import time
+from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
 
 import unbroken
+from tests.rigs.held import held_state_of
 from tests.rigs.scripts_in_process import Script
 from unbroken.state.discovery import python_containers
 from unbroken.training.own_loops.held import held_state
@@ -335,3 +338,40 @@ def test_a_cache_whose_results_would_be_the_same_again_is_not_saved():
     layer.mask(2), layer.scaled_weight(2)
     assert not python_containers.items_of(Attention.mask)
     assert python_containers.items_of(Attention.scaled_weight)
+
+
+def saved_bytes(held):
+    held.scan({})
+    return held.record()
+
+
+def test_a_cache_that_only_the_set_up_has_filled_is_saved_once_a_result_is_written():
+    state = SimpleNamespace(table=functools.cache(lambda name: [name, torch.randn(2)]))
+    state.table("from the set-up")
+    (held := held_state_of(state)).begin()
+    state.table("from the set-up")
+    assert b"from the set-up" not in saved_bytes(held)
+    state.table("from the set-up")[1].add_(1)
+    assert b"from the set-up" in saved_bytes(held)
+
+
+def get_token():
+    return "hunter2" if random.random() < 2 else None
+
+
+def log_in():
+    while random.random() > 1:
+        time.sleep(1)
+    return {"Authorization": "hunter2"}
+
+
+def describe():
+    return SimpleNamespace(brand="hunter2").brand
+
+
+@pytest.mark.parametrize("function", [get_token, log_in, describe])
+def test_cached_text_that_is_no_draw_is_not_saved(function):
+    state = SimpleNamespace(read=functools.cache(function))
+    (held := held_state_of(state)).begin()
+    state.read()
+    assert b"hunter2" not in saved_bytes(held)
