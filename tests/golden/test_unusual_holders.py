@@ -17,9 +17,12 @@ import pytest
 import torch
 
 from tests.rigs.held import held_state_of
+from unbroken.compat.compilers import compile_arguments
 from unbroken.core.journal.records import Piece
 from unbroken.integrations import hook_changes
 from unbroken.integrations.gradients import restore_unoptimized, unoptimized_state
+from unbroken.state.discovery.decoder import Decoder
+from unbroken.state.discovery.graph import ABSENT, ObjectGraph
 from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
 
@@ -77,6 +80,14 @@ def test_the_held_state_is_restored():
     assert (state.tail.tolist(), state.row.tolist()) == ([1, 1], [2, 3])
     assert (state.recent.get_nowait(), state.sums[state.stage]) == (0.5, 2)
     assert state.draw("a", scale=2) == 2 * random.Random(0).random()
+
+
+def test_a_compiled_function_is_compiled_again():
+    node = json.loads(GOLDEN.with_name("compiled_function.json").read_text())
+    node[-1] = bytes.fromhex(node[-1])
+    function = Decoder(ObjectGraph(), [], torch.device("cpu")).value(node, ABSENT)
+    options = {"backend": "eager", "dynamic": False, "fullgraph": True}
+    assert compile_arguments(function) == (torch.nn.functional.relu, options)
 
 
 def test_the_gradient_of_a_layer_without_an_optimizer_is_restored():

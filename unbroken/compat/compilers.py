@@ -1,14 +1,18 @@
 """Read and fill the caches of Inductor and Triton, so that another host need not compile again.
 
-This module has all that depends on their private names and on the layout of their folders.
+This module has all that depends on their and Dynamo's private names, and on the layout of their
+folders.
 """
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 from collections.abc import Callable, Container, Mapping
 from pathlib import Path
+from types import FunctionType
+from typing import Any
 
 import torch
 
@@ -17,6 +21,37 @@ _GROUP_PREFIX = "__grp__"
 
 _TIMINGS_SUFFIX = ".autotune.json"
 """Triton's autotuner keeps its timings in such a file, which has a folder of its own."""
+
+
+def compile_arguments(function: Any) -> tuple[Any, dict[str, Any]] | None:
+    """Return the function and the options that `torch.compile` was given to make `function`.
+
+    Returns None for any other value, and for a backend that has no registered name.
+    """
+    if not _is_of(function, "torch._dynamo.eval_frame") or "__wrapped__" not in vars(function):
+        return None
+    inner = function.__wrapped__
+    if _is_of(inner, "torch._dynamo.external_utils"):  # it wraps what is no Python function
+        inner = getattr(inner, "__wrapped__", inner)
+    try:
+        context = inspect.getclosurevars(function).nonlocals["self"]
+        backend = context.callback
+        while not isinstance(
+            backend, torch._TorchCompileInductorWrapper | torch._TorchCompileWrapper
+        ):
+            backend = backend._torchdynamo_orig_backend
+        if backend.compiler_name not in torch.compiler.list_backends(()):
+            return None
+        options = vars(backend).get("kwargs", {"options": vars(backend).get("config")})
+        common = {"dynamic": backend.dynamic, "fullgraph": context.fullgraph}
+        return inner, {"backend": backend.compiler_name, **common, **options}
+    except (AttributeError, KeyError, ValueError):  # another version of torch
+        return None
+
+
+def _is_of(function: Any, module: str) -> bool:
+    """A wrapper has the `__module__` of what it wraps, so its globals must tell."""
+    return type(function) is FunctionType and function.__globals__.get("__name__") == module
 
 
 def add_start_callback(callback: Callable[..., None]) -> None:

@@ -174,6 +174,8 @@ class Decoder:
                 live
             ):
                 return live  # its module is not imported yet
+            case ["compiled", inner, options]:
+                return torch.compile(self.value(inner, ABSENT), **packing.decode(options))
             case ["exhausted"]:
                 return iter(())
             case ["bytearray", data]:

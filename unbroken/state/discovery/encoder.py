@@ -29,6 +29,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from unbroken.compat.compilers import compile_arguments
 from unbroken.state import constants, packing, sharded, tensors
 from unbroken.state.discovery import entries, functions, library_data, origins
 from unbroken.state.discovery.graph import MAX_TENSORS, ObjectGraph, label_of
@@ -137,6 +138,8 @@ class Encoder:
                 return ["bytearray", bytes(value)]
             case Kind.ITERATOR if is_exhausted(value):
                 return ["exhausted"]
+            case Kind.CODE if node := self._compiled(path, value, depth):
+                return node
             case Kind.CODE if cls is FunctionType and (place := functions.place_of(value)):
                 return ["function", *place]
             case Kind.CODE if address := functions.address_of(value):
@@ -220,6 +223,22 @@ class Encoder:
         self.tensors.append(tensor.clone() if tensor.is_inference() else tensor)
         self.tensor_paths.append(path)
         return len(self.tensors) - 1
+
+    def _compiled(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        """Encode a result of `torch.compile`. With None, a restart keeps its own function."""
+        arguments = compile_arguments(value)
+        if arguments is None or kind_of(function := arguments[0]) is not Kind.CODE:
+            return None
+        if (options := packing.encode(arguments[1])) is None:
+            return None
+        match node := self.value(path, function, depth):
+            case ["keep", *_]:  # to be reported only where the script holds that function itself
+                del self._numbers[id(function)]
+                self.unsaved.pop(path, None)
+                return None
+            case ["again", -1]:
+                return None
+        return ["compiled", node, options]
 
     def _task(self, handle: TaskHandle) -> list[Any]:
         if (task := handle.task) is None:

@@ -16,6 +16,7 @@ import torch
 import unbroken
 from tests.rigs.held import held_state_of
 from tests.rigs.scripts_in_process import Script
+from unbroken.compat import compilers
 from unbroken.state.discovery import python_containers
 from unbroken.training.own_loops.held import held_state
 
@@ -375,3 +376,32 @@ def test_cached_text_that_is_no_draw_is_not_saved(function):
     (held := held_state_of(state)).begin()
     state.read()
     assert b"hunter2" not in saved_bytes(held)
+
+
+@DRIVERS
+@pytest.mark.parametrize("backend", ["'eager'", "lambda graph, inputs: graph.forward"])
+def test_a_function_that_training_has_compiled_is_compiled_again(
+    monkeypatch, tmp_path, driver, backend
+):
+    set_up = f"""
+def double(x): return 2 * x
+box.step = lambda x: 3 * x
+def compile_all():
+    global double
+    box.step = torch.compile(box.step, backend={backend}, dynamic=False)
+    double = torch.compile(double, backend={backend})
+"""
+    read = "[hasattr(one, 'get_compiler_config') for one in (box.step, double)]"
+    job = Job(monkeypatch, tmp_path, driver, (set_up, "compile_all()", read))
+    assert job.start(fail_after=8) is None and job.start(fail_after=5) is None
+    assert job.start()[1] == [backend == "'eager'"] * 2
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"mode": "max-autotune", "fullgraph": True}, {"backend": "aot_eager"}]
+)
+def test_the_options_of_a_compiled_function_are_read(options):
+    function, found = compilers.compile_arguments(first := torch.compile(describe, **options))
+    assert function is describe and found["fullgraph"] == ("fullgraph" in options)
+    assert found["backend"] == options.get("backend", "inductor")
+    assert torch.compile(function, **found).get_compiler_config() == first.get_compiler_config()
