@@ -405,3 +405,15 @@ def test_the_options_of_a_compiled_function_are_read(options):
     assert function is describe and found["fullgraph"] == ("fullgraph" in options)
     assert found["backend"] == options.get("backend", "inductor")
     assert torch.compile(function, **found).get_compiler_config() == first.get_compiler_config()
+
+
+def test_slices_of_a_dataset_do_not_get_a_copy_of_its_storage(monkeypatch, tmp_path):
+    change = (
+        "data = torch.zeros(1 << 22); box.x, box.y, box.last = data[:4], data[1:5], data[-4:]; "
+        "box.columns = data.clone().view(4, -1).T[:2].unbind()"
+    )
+    sizes = "max(one.untyped_storage().nbytes() for one in (box.x, box.y, box.last, *box.columns))"
+    job = Job(monkeypatch, tmp_path, LOOP, ("", change, f"{sizes}, box.x.add_(1), box.y.tolist()"))
+    assert job.start(fail_after=8) is None and job.start(fail_after=5) is None
+    size, _, shifted = job.start()[1]
+    assert size < 100 and shifted == [1, 1, 1, 0] and not job.script.findings()
