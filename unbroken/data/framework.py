@@ -413,6 +413,9 @@ class _Observed(Wrapper):
         self._inner = inner
         self._fetch = fetch
 
+    def __len__(self) -> int:
+        return len(self._inner)
+
     def __iter__(self) -> _Observed:
         return self
 

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
 from tests.rigs.sources import one_ahead, stored_and_rebuilt
-from unbroken.data import attribute_history, dataset_state
+from unbroken.data import attribute_history, dataset_state, framework
 from unbroken.data.framework import FrameworkLoader
 from unbroken.state.discovery.deep_watch import DeepWatch
 from unbroken.state.rng import RngState
@@ -962,3 +962,12 @@ def test_isinstance_does_not_see_the_wrappers(kind, num_workers):
     FrameworkLoader(loader, 0, digest_of=content_digest).begin(0, RngState(0, torch.device("cpu")))
     assert isinstance(iter(loader), iterator_class)
     assert isinstance(loader.batch_sampler, torch.utils.data.BatchSampler) == is_batch_sampler
+
+
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+def test_the_iterator_of_a_stateful_loader_keeps_its_length():
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    loader = StatefulDataLoader(Rows())
+    framework._StreamCheck(None, content_digest).observe(loader)
+    assert len(iter(loader)) == SIZE
