@@ -9,8 +9,8 @@ their indices in the set-up's list. The edits are the contents of those that hav
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
+from collections.abc import Iterable
 from itertools import islice
 from pathlib import PurePath
 from typing import Any
@@ -23,9 +23,13 @@ from unbroken.data.loader_graph import may_draw, objects_below
 from unbroken.data.summaries import sample_summary, size_bytes
 from unbroken.state import packing
 from unbroken.state.discovery import entries
+from unbroken.state.discovery.audit import Audit
 from unbroken.state.discovery.audited_changes import audited_changes, restore_audited
 from unbroken.state.discovery.deep_watch import DeepWatch
 from unbroken.state.discovery.graph import ObjectGraph
+
+_MAX_HASHED_BYTES = 256 << 20
+"""The tensors of larger samples are not hashed, because each scan would read the whole dataset."""
 
 _NUM_COMPARED = 64
 _MAX_DEPTH = 32
@@ -70,14 +74,12 @@ class SampleObjects:
         self.order = order_of(self.items)
         self.is_filled_by_fetches = False
         self._graph = ObjectGraph()
+        # `DatasetState` has the objects of a short container already.
+        self._members = {*map(id, objects_below(container)), id(np.random.mtrand._rand)}
         if not may_draw(self.items[0]):  # transforms and datasets are members of the loader
             # A list's own changes are picks, and a dict's are edits.
-            self._graph.beyond_limits[_PATH] = (
-                self.items if type(container) is list else [container]
-            )
-        # `DatasetState` has the objects of a short container already.
-        self._members = set(map(id, objects_below(container)))
-        self._graph.start_audit(self._members)
+            roots = {_PATH: self.items if type(container) is list else [container]}
+            self._graph.audit = Audit(roots, self._members, _MAX_HASHED_BYTES)
         self.watch = self._graph.audit.watches.get(_PATH)
 
         self._edits: tuple[np.ndarray[Any, Any], bytes] | None = None
@@ -101,14 +103,14 @@ class SampleObjects:
         """Return a watch that has just found no edit."""
         assert self.watch is not None
         self.watch.scan()
-        return DeepWatch(self.items, {*self._members}) if self.watch.written else self.watch
+        return self._watch_of(self.items) if self.watch.written else self.watch
 
     def edited_bytes(self) -> float:
         """Estimate the size of the edits."""
         if self.watch is None or not self.is_edited:
             return 0
         some = [self.watch.members[number] for number in islice(self.watch.written, _NUM_COMPARED)]
-        return len(self.watch.written) * sum(map(size_bytes, some)) / len(some)
+        return len(self.watch.written) * sum(map(self._stored_bytes, some)) / len(some)
 
     def read_edits(self) -> tuple[np.ndarray[Any, Any], bytes] | None:
         """Return the numbers of the edited objects and their contents, or None if there is none."""
@@ -122,7 +124,9 @@ class SampleObjects:
             numbers = sorted(self.watch.written)
             self._edits = np.array(numbers, np.uint32), self._contents(set(numbers))
             edited = [self.watch.members[one] for one in numbers]
-            self._since_edits = DeepWatch(edited, {*self._members})
+            # `watch` finds the first write into an image beside an edited label.
+            others = {id(part) for one in edited for part in self._watched_parts(one)}
+            self._since_edits = self._watch_of(edited, others - set(map(id, edited)))
         return self._edits
 
     def write_edits(self, edits: tuple[np.ndarray[Any, Any], bytes] | None) -> None:
@@ -143,12 +147,26 @@ class SampleObjects:
             if restore_audited(self._graph, stored, lambda _: False, torch.device("cpu")).lost:
                 raise ValueError("what the script has written into the dataset's samples is lost")
 
+    def _watch_of(self, values: list[Any], left_out: Iterable[int] = ()) -> DeepWatch:
+        return DeepWatch(values, {*self._members, *left_out}, (), _MAX_HASHED_BYTES)
+
+    def _watched_parts(self, member: Any) -> list[Any]:
+        """Return the values of a dict that are members themselves. An edit only refers to them."""
+        values = member.values() if type(member) is dict else ()
+        parts = (one for one in values if type(one) not in packing.SCALARS)
+        return list(filter(self._graph.audit.place_of, parts))
+
+    def _stored_bytes(self, member: Any) -> float:
+        if parts := set(map(id, self._watched_parts(member))):
+            member = {key: one for key, one in member.items() if id(one) not in parts}
+        return size_bytes(member)
+
     def _contents(self, numbers: set[int]) -> bytes:
+        """Encode these members, without a scan."""
         assert self.watch is not None
-        self.watch.scan()
         written, self.watch.written = self.watch.written, numbers
         try:
-            return audited_changes(self._graph, lambda _: False, math.inf)
+            return audited_changes(self._graph, is_left_out=lambda _: True)
         finally:
             self.watch.written = written
 

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 from tests.rigs.sources import one_ahead, stored_and_rebuilt
 from unbroken.data import attribute_history, dataset_state, framework
 from unbroken.data.framework import FrameworkLoader
+from unbroken.state.discovery import deep_watch
 from unbroken.state.discovery.deep_watch import DeepWatch
 from unbroken.state.rng import RngState
 from unbroken.training.own_loops.batch_digest import content_digest
@@ -971,3 +972,50 @@ def test_the_iterator_of_a_stateful_loader_keeps_its_length():
     loader = StatefulDataLoader(Rows())
     framework._StreamCheck(None, content_digest).observe(loader)
     assert len(iter(loader)) == SIZE
+
+
+class PreloadsImages(Relabels):
+    """Has 600 MB of samples, in memory that is hardly touched."""
+
+    def sample(self, number):
+        sample = Sample(str(number))
+        sample.image, sample.mask = torch.empty(1 << 18), np.zeros(1 << 17)
+        sample.box, sample.weight = torch.zeros(4), np.zeros(1)
+        return sample
+
+    def __getitem__(self, index):
+        sample = self.samples[index]
+        return super().__getitem__(index) + int(10 * sample.box[1] + 100 * sample.weight[0])
+
+    def after_epoch(self):
+        for sample in self.samples:
+            sample.label += 1
+        self.samples[4].box[1] += 1
+        self.samples[5].weight += 1
+
+
+def test_large_samples_are_not_hashed_and_their_edits_are_restored(monkeypatch):
+    sizes, digest = [0], deep_watch.xxh3_64_digest
+    monkeypatch.setattr(
+        deep_watch,
+        "xxh3_64_digest",
+        lambda data: sizes.append(memoryview(data).nbytes) or digest(data),
+    )
+    monkeypatch.setattr(DeepWatch, "is_affordable", lambda _, free_s: free_s >= 0.01)
+    monkeypatch.setattr(attribute_history, "_budget", attribute_history._SearchBudget())
+    dataset_state.DatasetState({"dataset": PreloadsImages()})
+    assert max(sizes) < 1 << 12
+    assert set(resumes(PreloadsImages, iter, [BATCHES + 1])) == {(True, "")}
+    assert max(sizes) < 1 << 12
+
+
+def test_a_snapshot_scans_edited_samples_once(monkeypatch):
+    state = dataset_state.DatasetState({"dataset": (dataset := Relabels())})
+    dataset.after_epoch()
+    state.expect_edits()
+    first = state.read()
+    sizes, scan = [], DeepWatch.scan
+    monkeypatch.setattr(DeepWatch, "scan", lambda one: sizes.append(len(one.members)) or scan(one))
+    dataset.after_epoch()
+    assert state.read() != first
+    assert sum(size >= len(dataset.samples) for size in sizes) == 1

@@ -13,6 +13,7 @@ other references to that record stay valid.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -33,14 +34,22 @@ class Audit:
     Args:
         roots: The values that the walk has left out, by the path of what holds them.
         named: The ids of the objects that are saved in another way.
+        max_hashed_bytes: See `DeepWatch`.
 
     Attributes:
         watches: The `DeepWatch` of each path in `roots` that has members.
     """
 
-    def __init__(self, roots: Mapping[str, list[Any]], named: Iterable[int] = ()) -> None:
+    def __init__(
+        self,
+        roots: Mapping[str, list[Any]],
+        named: Iterable[int] = (),
+        max_hashed_bytes: float = math.inf,
+    ) -> None:
         seen = set(named) if roots else set()
-        watches = {path: DeepWatch(values, seen) for path, values in roots.items()}
+        watches = {
+            path: DeepWatch(values, seen, (), max_hashed_bytes) for path, values in roots.items()
+        }
         self.watches = {path: watch for path, watch in watches.items() if watch.members}
         self._paths = list(self.watches)
         members: Sequence[list[Any]] = [watch.members for watch in self.watches.values()]

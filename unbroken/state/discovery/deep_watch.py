@@ -11,13 +11,16 @@ member without entries, such as a tensor, is compared by its *stamp*, which is u
 from __future__ import annotations
 
 import functools
+import math
 import operator
+import random
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import chain, compress, islice
 from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 from torch.utils.data import Sampler
 from xxhash import xxh3_64_digest
 
@@ -35,6 +38,10 @@ MAX_HASHED_BYTES = 1 << 30
 """A larger tensor is watched by its version counter alone, and a larger array not at all."""
 
 _BLOCK_MEMBERS = 1024
+_NUM_SAMPLED = 64
+_STAMP_BYTES = 16 << 10
+"""Even an empty tensor's stamp is counted like the hash of so many bytes."""
+
 _LEAVES = (Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR, Kind.BUFFER)
 _INSTANCES = (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER)
 
@@ -99,6 +106,8 @@ class DeepWatch:
     Args:
         seen: The ids of the objects to leave out. Those that this watch takes are added.
         skipped: The classes to leave out.
+        max_hashed_bytes: If the tensors and arrays at one depth are larger in all, they get a
+            `_quick_stamp`.
 
     Attributes:
         members: The objects that can change. An instance is a member, and so is its `__dict__`.
@@ -106,7 +115,14 @@ class DeepWatch:
         initial_settings: By index, what each configuration of OmegaConf or transformers first held.
     """
 
-    def __init__(self, values: list[Any], seen: set[int], skipped: Container[type] = ()) -> None:
+    def __init__(
+        self,
+        values: list[Any],
+        seen: set[int],
+        skipped: Container[type] = (),
+        max_hashed_bytes: float = math.inf,
+    ) -> None:
+        self._max_hashed_bytes = max_hashed_bytes
         self._skipped = skipped
         self.members: list[Any] = []
         self.written: set[int] = set()
@@ -117,7 +133,7 @@ class DeepWatch:
         self.initial_settings = {
             number: library_data.settings_of(member)
             for block in self._blocks
-            if block.reader is _STAMPED
+            if block.reader in (_STAMPED, _QUICKLY_STAMPED)
             for number, member in zip(block.numbers, block.members, strict=True)
             if library_data.is_settings_class(type(member))
         }
@@ -164,11 +180,13 @@ class DeepWatch:
             if reader is _TUPLES:
                 below += reader.read(members)[0]
                 continue
+            is_large = reader is _STAMPED and _hashed_bytes(members) > self._max_hashed_bytes
             first = len(self.members)
             self.members += members
             for start in range(0, len(members), _BLOCK_MEMBERS):
                 some = members[start : start + _BLOCK_MEMBERS]
-                block = _Block(reader, some, range(first + start, first + start + len(some)))
+                numbers = range(first + start, first + start + len(some))
+                block = _Block(_QUICKLY_STAMPED if is_large else reader, some, numbers)
                 self._blocks.append(block)
                 # A set has another order in each process, and a cache another number of entries.
                 if reader not in (_SETS, _STAMPED, _QUEUES_AND_CACHES):
@@ -204,6 +222,23 @@ def _stamp(value: Any) -> tuple[Any]:
     return ((version, is_hashed and xxh3_64_digest(tensors.host_bytes(value))),)
 
 
+def _quick_stamp(value: Any) -> tuple[Any]:
+    """Like `_stamp`, but read only a tensor's version counter, and some items of an array."""
+    if type(value) is torch.Tensor:
+        return (0 if value.is_inference() else value._version,)
+    if type(value) is np.ndarray and value.flags.writeable and not value.dtype.hasobject:
+        return (xxh3_64_digest(value.flat[:: value.size // _NUM_SAMPLED + 1].tobytes()),)
+    return _stamp(value)
+
+
+def _hashed_bytes(members: list[Any]) -> float:
+    """Estimate the cost of the members' stamps from some of them."""
+    some = random.Random(0).sample(members, min(len(members), _NUM_SAMPLED))
+    sizes = [one.nbytes for one in some if type(one) is np.ndarray]
+    sizes += [one.numel() * one.itemsize for one in some if type(one) is torch.Tensor]
+    return len(members) * (_STAMP_BYTES + float(sum(sizes)) / len(some))
+
+
 _TUPLES = _Reader(tuple.__len__, (tuple.__iter__,))
 _SETS = _Reader(set.__len__, (set.__iter__,))
 _WEAK_DICTS = _Reader(lambda value: 2 * len(value), (python_containers.items_of,))
@@ -211,6 +246,7 @@ _QUEUES_AND_CACHES = _Reader(
     lambda _: 1, (lambda value: [python_containers.references_of(value)],), entries.are_identical
 )
 _STAMPED = _Reader(lambda _: 1, (_stamp,), operator.eq)
+_QUICKLY_STAMPED = _Reader(lambda _: 1, (_quick_stamp,), operator.eq)
 _WITH_DICT = _Reader(lambda _: 1, (lambda value: (object.__getattribute__(value, "__dict__"),),))
 _WITH_SLOTS = _Reader(
     lambda value: len(entries.attributes_of(value) or ()),
