@@ -102,7 +102,7 @@ def test_a_trainers_setting_is_restored_and_its_replaced_scheduler_is_missed():
     hook_changes.HookChanges({"trainer": trainer}, (), dict).restore(saved)
     assert trainer.clip == 0.1
     with pytest.raises(LookupError):
-        hook_changes.require_steppers(saved)
+        hook_changes.require_replacements(saved, lacks_collate=False)
 
 
 def write():
