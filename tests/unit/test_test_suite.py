@@ -5,8 +5,11 @@ import re
 
 from tests.rigs.paths import ROOT
 
-SELF_IMPORTS = {("tests/golden/test_containers.py", "tests.golden.test_containers")}
-"""containers.json stores the names of this file's classes, which include their module."""
+SELF_IMPORTS = {
+    (f"tests/golden/{name}.py", f"tests.golden.{name}")
+    for name in ("test_containers", "test_unusual_holders")
+}
+"""Their golden files store the names of their classes, which include the module."""
 
 IMPORT_IN_STRING = re.compile(r"\b(?:from|import) (tests\.[\w.]+)")
 

@@ -204,7 +204,7 @@ def trial(tmp_path, monkeypatch):
 
 
 def test_a_bug_ends_a_check_which_would_else_blame_the_script(tmp_path, monkeypatch, trial):
-    target = "unbroken.training.session.trial_course:TrialCourse.copy"
+    target = "unbroken.training.session.trial_course:TrialCourse.passed"
     with pytest.raises(unbroken.GaveUp, match="KeyError: 'injected'"):
         train(tmp_path / "run", lambda: inject(monkeypatch, target, bug))
 

@@ -153,7 +153,7 @@ def test_the_budget_acts_while_the_storage_fails_or_hangs(run, monkeypatch, hang
         raise OSError("gone")
 
     with monkeypatch.context() as patch:
-        patch.setattr(module, "tier_at", lambda *_, **__: fail())
+        patch.setattr(module, "quick_tier", lambda *_, **__: fail())
         for _ in range(13):
             run.now_s += 1
             launch.watch.look(Usage(devices=8))

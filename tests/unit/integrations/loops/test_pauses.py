@@ -420,13 +420,14 @@ def train(step):
 
 
 @pytest.fixture
-def skipping_clock(monkeypatch):
+def skipping_clock(monkeypatch, tmp_path):
     """`time.skip_ahead()` makes the script's clock jump, and only until its next start."""
     monkeypatch.setitem(sys.modules, "clock", clock := ModuleType("clock"))
-    clock.now = 0.0
-    clock.time = lambda: clock.now
-    clock.skip_ahead = lambda: setattr(clock, "now", 1e13)
-    return "import clock as time\ntime.now = 0.0\n" + LATE
+    late = tmp_path / "late"  # a value in the module would be restored, unlike a real clock
+    clock.time = lambda: 1e13 * late.exists()
+    clock.skip_ahead = late.touch
+    clock.reset = lambda: late.unlink(missing_ok=True)
+    return "import clock as time\ntime.reset()\n" + LATE
 
 
 def test_a_function_that_has_a_time_limit_and_another_call_pauses(tmp_path, capsys, skipping_clock):

@@ -21,7 +21,7 @@ def test_rank_0_journals_the_findings_of_all_ranks_once_and_logs_no_suspicion(ca
     session = SimpleNamespace(
         exchange=SimpleNamespace(rank=0, share=lambda own, _: [own, [common], [common, of_last]]),
         journal=SimpleNamespace(found=journal.append),
-        context=SimpleNamespace(config=SimpleNamespace(trial=None, replay=None)),
+        context=SimpleNamespace(config=SimpleNamespace(is_rehearsal=False)),
         generation=SimpleNamespace(plan=None),
     )
     findings = ResumeFindings()

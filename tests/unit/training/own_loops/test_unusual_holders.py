@@ -226,6 +226,8 @@ def test_a_patch_that_cannot_be_saved_stops_the_restart(monkeypatch, tmp_path, d
     job.start(fail_after=8)
     with pytest.raises(unbroken.Refused, match=r"numpy\.library could not be restored"):
         job.start()
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "lost")
+    assert job.start() is not None
 
 
 @DRIVERS

@@ -26,7 +26,7 @@ def shown(snapshots, *, step_s=2.0, unrecorded=(), new_agent_at=1000, obstacle="
     """Return the steps at which the coordinator's view changes, and the number of messages."""
     table, notes, changes = LagTable(), [], [(0, None)]
     link = SimpleNamespace(
-        lost=None, send=lambda note: notes.append(table.note(note.facts, generation))
+        lost=None, send_note=lambda _, facts: notes.append(table.note(facts, generation))
     )
     reporter = LagReporter(
         SimpleNamespace(
