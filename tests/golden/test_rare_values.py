@@ -8,6 +8,7 @@ import msgspec
 import torch
 
 from unbroken.core.journal.records import Piece
+from unbroken.integrations.carried_gradients import CarriedGradients
 from unbroken.integrations.gradients import restore_gradients
 from unbroken.state.discovery import decoder
 from unbroken.state.rebuild import rebuild
@@ -26,15 +27,16 @@ def stored_gradients(name):
 
 
 def test_a_carried_gradient_stays_carried():
-    weight, carried = torch.nn.Parameter(torch.zeros(2)), set()
-    restore_gradients([torch.optim.SGD([weight])], stored_gradients("carried_gradients"), carried)
-    assert (weight.grad.tolist(), carried) == ([1, 2], {0})
+    weight, carried = torch.nn.Parameter(torch.zeros(2)), CarriedGradients()
+    optimizer = torch.optim.SGD([weight])
+    carried.restore([optimizer], stored_gradients("carried_gradients"), None)
+    assert carried.state([optimizer], {id(optimizer)})["pending"][0].tolist() == [1, 2]
 
 
 def test_a_sparse_gradient_keeps_the_order_of_its_terms():
     saved = stored_gradients("gradients")
     weight = torch.nn.Parameter(torch.zeros(4))
-    restore_gradients([torch.optim.SGD([weight])], saved, set())
+    restore_gradients([torch.optim.SGD([weight])], saved)
     assert weight.grad._values().tolist() == [1, 2, 3]
     assert weight.grad.to_dense().tolist() == [2, 0, 4, 0]
 

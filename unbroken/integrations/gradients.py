@@ -52,14 +52,8 @@ def gradient_state(
     return state | {name: value for name, value in optional.items() if value}
 
 
-def restore_gradients(
-    optimizers: Iterable[Optimizer], saved: Mapping[str, Any], carried: set[int]
-) -> None:
-    """Restore what `gradient_state` returned, and add to `carried`.
-
-    The "used" gradients become zeros.
-    """
-    carried.update(saved.get("carried", ()))
+def restore_gradients(optimizers: Iterable[Optimizer], saved: Mapping[str, Any]) -> None:
+    """Restore what `gradient_state` returned. The "used" gradients become zeros."""
     used = set(saved["used"].tolist())
     for number, (_, parameter) in enumerate(parameters_of(optimizers)):
         if number in saved.get("sparse", ()):
@@ -148,10 +142,11 @@ class PendingGradients:
         self._stepped = self._stepping.ids
         self._stepping.clear()
 
-    def state(self, carried: Collection[int]) -> dict[str, Any]:
+    @property
+    def stepped(self) -> set[int]:
+        """The ids of those that have used up their gradients in the last step."""
         # A lone optimizer has ended the step, even if a scaler or an engine has kept it from us.
-        stepped = self._stepped if len(self._optimizers) > 1 else set(map(id, self._optimizers))
-        return gradient_state(self._optimizers, stepped, carried)
+        return self._stepped if len(self._optimizers) > 1 else set(map(id, self._optimizers))
 
     def close(self) -> None:
         self._hook.remove()

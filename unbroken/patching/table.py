@@ -151,7 +151,7 @@ FILE_CHANGES = Declaration(
     "{os,pathlib._NormalAccessor}.{mkdir,rename,replace,symlink,link,unlink,rmdir} "
     "os.{open,remove} shutil.rmtree",
     "Record the outputs of an attached job, and keep a repeated set-up or step from destroying "
-    "them.",
+    "loop clears them.",
     ALWAYS,
     is_optional=True,
 )
@@ -531,8 +531,8 @@ MEGATRON_CORE_STEP = Declaration(
 CARRIED_GRADIENTS = Declaration(
     Feature.RUN,
     "torch.autograd.backward",
-    "In a start's first steps, if the gradients stay the same tensors, see whether the loop clears "
-    "them.",
+    "In a start's first steps, if gradients may be left from the last step, see whether the "
+    "loop clears them.",
     STEPS,
 )
 

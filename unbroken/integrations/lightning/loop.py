@@ -20,7 +20,7 @@ from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSe
 from unbroken.integrations.best_model import BestFiles, restore_for_lightning
 from unbroken.integrations.carried_gradients import CarriedGradients
 from unbroken.integrations.existing_run import ExistingRun, must_resume
-from unbroken.integrations.gradients import PendingGradients, restore_gradients
+from unbroken.integrations.gradients import PendingGradients
 from unbroken.integrations.hooks import do_nothing, has_user_hooks
 from unbroken.integrations.leaving import is_leaving, save_and_exit
 from unbroken.integrations.lightning import callbacks as builtin
@@ -128,6 +128,7 @@ class FittedLoop(Adapter):
         self._is_saving = False
         self._gradients: PendingGradients | None = None
         self._carried = CarriedGradients()
+        self.exit_stack.callback(self._carried.close)
 
     def install(self) -> None:
         trainer = self.trainer
@@ -220,8 +221,8 @@ class FittedLoop(Adapter):
         state: dict[str, Any] = {"own": self._own.state(), **self._best_files.state()}
         state |= self._changes.state() | self._adopted.state() | self._validation.state()
         if self._gradients is not None:
-            gradients = self._gradients.state(self._carried.numbers)
-            if gradients["pending"] or self._carried.numbers:
+            gradients = self._carried.state(self.trainer.optimizers, self._gradients.stepped)
+            if gradients["pending"] or gradients.keys() & {"carried", "unsure"}:
                 state["pending_gradients"] = gradients
         return state
 
@@ -234,8 +235,8 @@ class FittedLoop(Adapter):
         self._adopted.restore(saved if change is None or change.keeps_steps else {})
         # Another split cannot continue an accumulation.
         if "pending_gradients" in saved and self.own_loop.split_change is None:
-            restore_gradients(
-                self.trainer.optimizers, saved["pending_gradients"], self._carried.numbers
+            self._carried.restore(
+                self.trainer.optimizers, saved["pending_gradients"], self.own_loop.state.findings
             )
         self._validation.restore(saved)
 
@@ -304,7 +305,6 @@ class FittedLoop(Adapter):
             self._continue_run()
         self._updates = Updates(trainer)
         if not trainer.lightning_module.automatic_optimization:
-            self.exit_stack.callback(self._carried.close)
             self._gradients = PendingGradients(trainer.optimizers)
             self.exit_stack.callback(self._gradients.close)
         if trainer.ckpt_path and not self.is_resumed:

@@ -20,7 +20,8 @@ from unbroken.core.options.permissions import Permission
 from unbroken.core.readable.amounts import abbreviate
 from unbroken.core.restarts.step_down import StepDown
 from unbroken.integrations.adapter import Adapter
-from unbroken.integrations.gradients import restore_gradients, restore_unoptimized
+from unbroken.integrations.carried_gradients import CarriedGradients
+from unbroken.integrations.gradients import restore_unoptimized
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.levels import Level, Stack
@@ -208,14 +209,14 @@ class LoopResumer:
         self.resume.restore_top(depth, Stack(self._levels, level.live_at_head))
         return False
 
-    def finish(self, live: Names, carried: set[int]) -> None:
+    def finish(self, live: Names, carried: CarriedGradients) -> None:
         """Restore variables, loaders and gradients, and report what could not be restored."""
         self.resume.restore_snapshot(Stack(self._levels, live))
         findings = self._loop.state.findings
         saved = self._loop.rank_state
         optimizers = self._trained.optimizers.values()
         restore_value(
-            "the gradients", lambda: restore_gradients(optimizers, saved["gradients"], carried)
+            "the gradients", lambda: carried.restore(optimizers, saved["gradients"], findings)
         )
 
         def restore_others() -> None:

@@ -43,7 +43,7 @@ from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
 from unbroken.integrations.carried_gradients import CarriedGradients
-from unbroken.integrations.gradients import gradient_state, unoptimized_state
+from unbroken.integrations.gradients import unoptimized_state
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.exit_causes import Why, cause_of_pause, why_true
@@ -231,7 +231,7 @@ class LoopRun(Adapter):
         if self.is_finished and (ending := self._ending.state()):
             state["sequel"] = self._variables.sequel(self._levels[0], state["tensors"]) | ending
         optimizers = self._trained.optimizers.values()
-        gradients = gradient_state(optimizers, self._updates.optimizers.ids, self._carried.numbers)
+        gradients = self._carried.state(optimizers, self._updates.optimizers.ids)
         if unoptimized := unoptimized_state(self._trained.unoptimized, optimizers):
             gradients["unoptimized"] = unoptimized
         return {
@@ -848,4 +848,4 @@ class LoopRun(Adapter):
         if resumer is None:  # a new run that has only loaded weights, with `start_from`
             return
         assert self._live_names is not None
-        resumer.finish(self._live_names, self._carried.numbers)
+        resumer.finish(self._live_names, self._carried)

@@ -9,7 +9,7 @@ import torch
 
 from tests.rigs.journals import journal
 from tests.rigs.scripts_in_process import Script
-from unbroken.integrations.loops import run
+from unbroken.integrations import carried_gradients
 from unbroken.state.discovery import decoder
 
 STEPS = """
@@ -449,11 +449,32 @@ def test_gradients_that_the_script_does_not_clear_are_restored(tmp_path, runtime
     ],
 )
 def test_gradients_that_the_script_clears_are_not_saved(tmp_path, runtime, monkeypatch, clearing):
-    backward, saved, state_of = torch.autograd.backward, [], run.gradient_state
+    backward, saved, state_of = torch.autograd.backward, [], carried_gradients.gradient_state
     monkeypatch.setattr(
-        run, "gradient_state", lambda *args: saved.append(state_of(*args)) or saved[-1]
+        carried_gradients,
+        "gradient_state",
+        lambda *args: saved.append(state_of(*args)) or saved[-1],
     )
     script = Script(tmp_path, CLEARING.format(clearing))
-    script.attached(fail_after=8)
+    for num_updates in (2, 2, 2, 6):
+        script.attached(fail_after=num_updates, every=1)
     assert len(saved) > 0 and not any(state["pending"] for state in saved)
     assert script.attached() == script.plain() and torch.autograd.backward is backward
+
+
+@pytest.mark.parametrize(
+    ("clearing", "fail_after"),
+    [
+        ("pass", 2),
+        ("pass", 3),
+        ("step % 2 or optimizer.zero_grad()", 2),
+        ("step % 2 or optimizer.zero_grad()", 4),
+    ],
+)
+def test_a_resume_from_before_carried_gradients_were_seen_stops(
+    tmp_path, runtime, clearing, fail_after
+):
+    script = Script(tmp_path, CLEARING.format(clearing))
+    script.attached(fail_after=fail_after, every=1)
+    assert carried_gradients.LOST in script.refusal() and script.num_updates == 0
+    assert script.allowing("lost") is not None
