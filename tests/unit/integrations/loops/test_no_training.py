@@ -3,6 +3,8 @@
 import pytest
 
 from tests.rigs.scripts_in_process import Script
+from unbroken.integrations.loops.loader_registry import LOADERS
+from unbroken.integrations.loops.setup_iterators import keep_tracking
 
 SCRIPTS = {
     "an evaluation": """
@@ -29,6 +31,14 @@ while (row := next(rows, None)) is not None:
         continue
 """,
 }
+
+
+@pytest.fixture(autouse=True)
+def end_of_process():
+    """Without a training, only the end of the process stops the tracking of a set-up's loaders."""
+    yield
+    keep_tracking()
+    LOADERS.remove()
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
