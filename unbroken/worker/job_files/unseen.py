@@ -56,7 +56,7 @@ def hook_unseen_changes(patches: ExitStack, files: JobFiles) -> None:
 
     def after_program(before: _Versions) -> None:
         for path, version in before.items():
-            if record.call(_version, path) not in (version, None):
+            if record.call(_version, path) not in (version, (), None):
                 record.call(announce, path, is_own=True)
 
     def popen(process: Any, args: Any, *more: Any, **options: Any) -> None:
@@ -109,9 +109,9 @@ def hook_unseen_changes(patches: ExitStack, files: JobFiles) -> None:
             patches.enter_context(Patch(row, module, connect=Hook(module.connect, connect)))
 
 
-def _version(path: str) -> tuple[int, ...] | None:
+def _version(path: str) -> tuple[int, ...]:
     status = status_of(os.path.realpath(path))
-    return None if status is None else (status.st_ino, status.st_size, status.st_mtime_ns)
+    return () if status is None else (status.st_ino, status.st_size, status.st_mtime_ns)
 
 
 def _targets(command: Any, folder: Any) -> Iterator[str]:
