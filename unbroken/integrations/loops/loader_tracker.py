@@ -11,7 +11,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.journal.inexact import Finding
@@ -30,10 +30,6 @@ from unbroken.state.generators import KINDS
 from unbroken.state.rng import HostRngState, RngState
 from unbroken.training.own_loops.batch_digest import content_digest, thinned
 from unbroken.worker.attach.wrapping import process_rank
-
-if TYPE_CHECKING:  # both import this module
-    from unbroken.integrations.loops.cursors import Cursor
-    from unbroken.integrations.loops.passes import Pass
 
 MAX_HASHED_ELEMENTS = 1 << 14
 """Of a larger tensor in a batch, only a sample is hashed, so images cost no more than tokens."""
@@ -57,6 +53,27 @@ class FetchGoal(NamedTuple):
     remaining: int
     saved: Mapping[str, Any] | None
     is_direct: bool
+
+
+class ReadingCursor(Protocol):
+    """The part of `cursors.Cursor` that this module uses. That module imports this one."""
+
+    is_abandoned: bool
+    goal: Mapping[str, Any] | None
+
+    def count_fetches(self, tracker: LoaderTracker, number: int) -> None: ...
+
+    def goal_for(self, tracker: LoaderTracker) -> FetchGoal | None: ...
+
+
+class TrackedPass(Protocol):
+    """The part of `passes.Pass` that a tracker uses. That module imports this one."""
+
+    has_ended: bool
+
+    def become_kept_pass(self, saved: Mapping[str, Any]) -> None: ...
+
+    def resume(self, replay: PassReplay) -> None: ...
 
 
 class FetchState:
@@ -85,7 +102,7 @@ class FetchState:
 
     def __init__(self) -> None:
         self.streams: RngState = HostRngState()
-        self.active_cursors: list[Cursor] = []
+        self.active_cursors: list[ReadingCursor] = []
         self.is_replaying = self.is_fetching = self.is_quiet = False
         self.is_resplit = self.may_skip = self.is_dropping = False
         self.digest = ""
@@ -126,7 +143,7 @@ class LoaderTracker:
     """
 
     def __init__(
-        self, loaders: FetchState, loader: Any, new_pass: Callable[[LoaderTracker], Pass]
+        self, loaders: FetchState, loader: Any, new_pass: Callable[[LoaderTracker], TrackedPass]
     ) -> None:
         self.loaders = loaders
         self._new_pass = new_pass
@@ -139,7 +156,7 @@ class LoaderTracker:
         self.settings: dict[str, Any] = {}
         self.fetched = self.length = self._num_passes = 0
         self.owners: list[weakref.ref[Any]] = []
-        self._pass: weakref.ref[Pass] | None = None
+        self._pass: weakref.ref[TrackedPass] | None = None
         self._last_fetch: dict[str, Any] = {"digest": "", "chain": "", "streams": {}}
         """The last batch's "digest", the "chain" digest of all batches of the pass, and the
         "streams" (the global random generators) after that fetch.
@@ -223,7 +240,7 @@ class LoaderTracker:
         if saved["place"] is not None:
             self.positioner.restore(saved["place"], is_resplit=self.loaders.is_resplit)
 
-    def open_pass(self) -> Pass | None:
+    def open_pass(self) -> TrackedPass | None:
         """Return the newest pass if it is still being read, or else None.
 
         A pass whose loop was left by `break` is not open, even if a variable still refers to it.
@@ -232,11 +249,11 @@ class LoaderTracker:
         is_abandoned = bool(owners) and all(owner is None or owner.is_abandoned for owner in owners)
         return None if newest is None or newest.has_ended or is_abandoned else newest
 
-    def newest_pass(self) -> Pass | None:
+    def newest_pass(self) -> TrackedPass | None:
         """Return the newest pass, or None if there is none or it has been garbage-collected."""
         return self._pass() if self._pass else None
 
-    def begin(self, new: Pass) -> Iterator[Any]:
+    def begin(self, new: TrackedPass) -> Iterator[Any]:
         """Start the loader's next pass from its first batch, and return the underlying iterator."""
         if self.loaders.may_skip:
             self.positioner.tolerate_errors()
@@ -250,7 +267,7 @@ class LoaderTracker:
         batches: Iterator[Any] = plain_iter(self.loader)
         return batches
 
-    def adopt(self, newest: Pass) -> None:
+    def adopt(self, newest: TrackedPass) -> None:
         """Make this the newest pass, without keeping it alive longer than the script does."""
         self._pass = weakref.ref(newest)
         self.is_as_set_up = False
