@@ -151,7 +151,7 @@ FILE_CHANGES = Declaration(
     "{os,pathlib._NormalAccessor}.{mkdir,rename,replace,symlink,link,unlink,rmdir} "
     "os.{open,remove} shutil.rmtree",
     "Record the outputs of an attached job, and keep a repeated set-up or step from destroying "
-    "loop clears them.",
+    "them.",
     ALWAYS,
     is_optional=True,
 )
