@@ -226,7 +226,7 @@ class HeldGraph(ObjectGraph):
         for path, hook in project_hooks(
             [*self.modules().values()], parts.optimizers.values()
         ).items():
-            # Whoever saves the loop's variables also saves those that a hook shares with the loop.
+            # The variables that a hook shares with the loop are saved with the loop's own.
             if roots.follows_code or not functions.shares_running_variables(hook):
                 self.add(path, hook)
         self.walk()
