@@ -103,7 +103,8 @@ class Cursor:
         is_abandoned: The loop that was reading this cursor has ended.
         reading_s: The time spent on the items. The first item is left out, because it may start
             workers or fill a buffer. So is the first item of a replay, which may reopen a loader
-            that the script's set-up has begun to read.
+            that the script's set-up has begun to read. So are step numbers, which are no data, as
+            from a progress logger around a `range`.
         num_timed: The number of items that `reading_s` covers.
         body_stand_in: During a replay, what to do if the iterator raises an error.
         sequence: The list or tuple that the start of an epoch has made for its batch loop, or else
@@ -275,7 +276,7 @@ class Cursor:
         began_s = COST_CLOCK.monotonic()
         # The script's own time must not count as unbroken's overhead. A `Pass` excludes it itself.
         item = (next if type(self._iterator) is Pass else unmetered_next)(self._iterator)
-        if self.count not in (0, self._count_at_replay):
+        if self.count not in (0, self._count_at_replay) and type(item) is not int:
             self.reading_s += COST_CLOCK.monotonic() - began_s
             self.num_timed += 1
         # If a DataLoader is below this cursor, its tracker records digests and generators instead.

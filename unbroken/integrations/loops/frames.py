@@ -41,17 +41,13 @@ def read(frame: FrameType, names: Names) -> dict[str, Any]:
 
 def read_one(frame: FrameType, name: str) -> Any:
     """Return the value of a variable, or None if it is unbound."""
-    variables = frame.f_locals
-    value = variables.get(name)
-    _clear_locals_copy(frame, variables)
-    return value
+    return read(frame, Names({name})).get(name)
 
 
 def write(frame: FrameType, values: Mapping[str, Any]) -> None:
     """Assign variables in a running frame, as if its own code had assigned them."""
     variables = frame.f_locals
-    for name, value in values.items():
-        variables[name] = value
+    variables.update(dict(values))
     if _F_LOCALS_IS_COPY and _is_function(frame):
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
     _clear_locals_copy(frame, variables)

@@ -126,10 +126,9 @@ def _is_unstarted_training_generator(value: Any) -> bool:
     """Return True for a generator that has not begun, and has a training loop."""
     if type(value) is not GeneratorType or inspect.getgeneratorstate(value) != inspect.GEN_CREATED:
         return False
-    source = SOURCES.get(value.gi_code.co_filename)
-    scope = None if source is None else source.scope_of(value.gi_code)
     frame = cast(FrameType, value.gi_frame)
-    return source is not None and any(
+    scope = frames.scope_of(frame)
+    return scope is not None and any(
         site.scope is scope and (site.is_training or training_bindings(site, frame))
-        for site in source.sites.values()
+        for site in SOURCES[frame.f_code.co_filename].sites.values()
     )

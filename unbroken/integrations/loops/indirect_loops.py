@@ -90,11 +90,12 @@ def has_optimizer_hooks(modules: Iterable[nn.Module]) -> bool:
 
     The source alone does not tell, because a script may add its hooks only under a flag.
     """
-    for parameter in (parameter for module in modules for parameter in module.parameters()):
-        hooks = getattr(parameter, "_post_accumulate_grad_hooks", None) or {}
-        if hasattr(parameter, "_in_backward_optimizers") or any(map(_summary_of, hooks.values())):
-            return True
-    return False
+    return any(
+        hasattr(one, "_in_backward_optimizers")
+        or any(map(_summary_of, (getattr(one, "_post_accumulate_grad_hooks", None) or {}).values()))
+        for module in modules
+        for one in module.parameters()
+    )
 
 
 def optimizers_in_hooks(modules: Iterable[tuple[str, nn.Module]]) -> dict[str, Any]:

@@ -113,8 +113,7 @@ class FetchState:
     def take_step_batches(self) -> tuple[str, int]:
         """Return and reset `digest` and `samples`. Call at the end of each step."""
         taken = (self.digest, self.samples)
-        self.digest = ""
-        self.samples = 0
+        self.digest, self.samples = "", 0
         return taken
 
 

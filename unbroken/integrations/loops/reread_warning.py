@@ -44,12 +44,12 @@ class RereadWarning:
 
 def _report(name: str, cursor: Cursor) -> None:
     """Log the cost of reading one iterator again, unless a restart can skip its items cheaply."""
-    item_s = cursor.reading_s / max(cursor.num_timed, 1)
     streams = [tracker for tracker in cursor.trackers if not tracker.positioner.can_skip]
-    # All items come from DataLoaders that can skip batches without loading them.
-    if cursor.trackers and not streams:
+    # It has no data, or only that of DataLoaders which can skip batches without loading them.
+    if not cursor.num_timed or (cursor.trackers and not streams):
         return
 
+    item_s = cursor.reading_s / cursor.num_timed
     # Workers hide their time behind the steps, but a restart waits for all of it.
     has_workers = any(tracker.loader.num_workers for tracker in streams)
     text = READ_AGAIN.format(

@@ -385,9 +385,9 @@ class Restorer(InitialEntriesDecoder):
         It is the cursor that the restarted script has made, if there is a suitable one. Otherwise
         it is a new cursor over `origin`. Raises `Missing` if there is neither.
         """
+        goal = self._goals[number]
         if number not in self._replayed_cursors:
-            goal, objects = self._goals[number], self.graph.objects
-            cursor: Any = objects.get(path) if path is not None else live
+            cursor: Any = self.graph.objects.get(path) if path is not None else live
             is_remade = (
                 type(cursor) is Cursor
                 and self.graph.path_of(cursor) == path
@@ -403,7 +403,6 @@ class Restorer(InitialEntriesDecoder):
             else:
                 raise Missing
             self._replayed_cursors[number] = cursor
-        goal = self._goals[number]
         # `resplit` may have changed the goal's count. "count_before" is then the count that the
         # captures were saved with.
         is_final = count == goal.get("count_before", goal["count"])

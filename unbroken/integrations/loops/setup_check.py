@@ -129,14 +129,12 @@ class SetupCheck:
         named = ((os.path.basename(path), source) for path, source in SOURCES.items())
         present = {(name, source.digest) for name, source in named if name in before.sources}
         edited = [name for name, digest in before.sources.items() if (name, digest) not in present]
+        # With other ranks or another batch size, integers such as the steps per epoch may change.
         changed = [
             name
             for name, value in before.numbers.items()
-            if self._record.numbers.get(name, value) != value
+            if not is_resplit and self._record.numbers.get(name, value) != value
         ]
-        # With other ranks or another batch size, integers such as the steps per epoch may change.
-        if is_resplit:
-            changed = []
         if not edited and not changed:
             return None
         return Finding.suspected(f"{abbreviate([*edited, *changed])} has changed since step {step}")

@@ -92,7 +92,6 @@ class TrainedObjects:
         if is_wide_search and self.parameters and not self.models:
             self.models = {"": _module_of(self.parameters)}
         self.wrappers = list(_first_path_of_each(ddp_wrappers(modules).items()).values())
-        self.schedulers = _with_stored_keys(self._find_schedulers(optimizers))
         scalers = [
             scaler for _, scaler in graph.of_type(torch.amp.GradScaler) if scaler.is_enabled()
         ]
@@ -118,6 +117,7 @@ class TrainedObjects:
             for engine in self.engines
             for layer in layers_of(engine.optimizer, "optimizer")
         }
+        self.schedulers = _with_stored_keys(self._find_schedulers())
         self._loose_tensor_paths = [
             path
             for path in graph.tensor_locations
@@ -256,13 +256,8 @@ class TrainedObjects:
             if id(one) not in of_engines | inner and isinstance(one, Optimizer)
         }
 
-    def _find_schedulers(self, optimizers: dict[str, Optimizer]) -> dict[str, Any]:
+    def _find_schedulers(self) -> dict[str, Any]:
         """Return the schedulers of torch, timm and DeepSpeed by path, except an engine's own."""
-        ours = {
-            id(member)
-            for optimizer in optimizers.values()
-            for member in members(optimizer).values()
-        }
         of_engines = {id(engine.lr_scheduler) for engine in self.engines}
         found = {}
         for path, value in self._graph.of_type(object):
@@ -279,7 +274,7 @@ class TrainedObjects:
             if (
                 id(value) not in of_engines
                 and has_state(value)
-                and (id(optimizer) in ours or self.engines)
+                and (id(optimizer) in self._optimizer_ids or self.engines)
             ):
                 found[path] = value
         return found

@@ -480,6 +480,22 @@ def test_an_iterator_that_is_read_again_is_named_before_a_failure(
     assert capsys.readouterr().out.count("read") == num_read
 
 
+def test_a_progress_logger_over_step_numbers_gets_no_advice_about_loaders(tmp_path, capsys):
+    text = """
+        from tests.rigs.cost_clock import CLOCK
+        def log_every(numbers):
+            for number in numbers:
+                yield number
+                CLOCK.advance(0.05)
+        batches = iter(DataLoader(torch.ones(60, 8), batch_size=4))
+        for step in log_every(range(15)):
+            update(next(batches))
+    """
+    script = Script(tmp_path, text)
+    assert script.attached() == script.plain()
+    assert "A restart reads" not in capsys.readouterr().err
+
+
 def test_reopening_a_stream_is_not_reported_as_the_cost_of_its_items(tmp_path, capsys):
     text = """
         from tests.rigs.cost_clock import CLOCK
