@@ -172,6 +172,13 @@ def test_a_rank_that_is_killed_before_the_rendezvous_restarts_its_job(runner, na
 
 
 @pytest.mark.long
+def test_a_kill_before_uncleared_gradients_are_known_repeats_the_first_steps(runner):
+    names = ["clears_gradients_rarely", "nproc_3", "direct", "function", "kill", "defaults", "ddp"]
+    result = runner.check(Program(complete([*names, "sampler"]), 33018))
+    assert result.verdict.value == "equal" and result.struck[0].startswith("kill@step:2/"), result
+
+
+@pytest.mark.long
 def test_a_script_that_skips_its_unfinished_training_and_fails_gets_the_remedy(runner):
     names = ["shell_script", "requeue_after_kill", "shell_skips_existing", "script_fails"]
     result = runner.check(Program(complete(names), 32150))

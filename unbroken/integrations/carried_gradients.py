@@ -28,6 +28,7 @@ from unbroken.patching.patch import Patch
 from unbroken.state import sharded
 from unbroken.training.optimizer_hooks import uncompiled
 from unbroken.training.own_loops.findings import ResumeFindings
+from unbroken.training.session.older_checkpoints import is_initial
 from unbroken.training.stream_probe import is_tracing
 
 WATCHED_STEPS = 6
@@ -45,7 +46,7 @@ class CarriedGradients:
 
     A snapshot from before that is known is marked "unsure". A resume from it fills the gradients
     with -0.0, which changes no sum. If a backward pass still finds that, the script has not
-    cleared them, and their values were needed.
+    cleared them, and their values were needed. The job then repeats those few steps.
     """
 
     def __init__(self) -> None:
@@ -141,7 +142,7 @@ class CarriedGradients:
                 if was_left:
                     self._numbers.add(number)
                 if was_left and number in self._lacking:
-                    self._lacking[number].add(Finding.lost(LOST))
+                    self._lacking[number].add(Finding.lost(LOST), lacks_loss=is_initial)
 
 
 def _with_gradients(
