@@ -1,7 +1,9 @@
-"""The stored forms of a combination of flags, gradients and the process's settings."""
+"""The stored forms of a combination of flags, locks, gradients and the process's settings."""
 
 import json
+import logging
 import re
+import threading
 from pathlib import Path
 
 import msgspec
@@ -11,6 +13,7 @@ from unbroken.core.journal.records import Piece
 from unbroken.integrations.carried_gradients import CarriedGradients
 from unbroken.integrations.gradients import restore_gradients
 from unbroken.state.discovery import decoder
+from unbroken.state.discovery.graph import ObjectGraph
 from unbroken.state.rebuild import rebuild
 from unbroken.training.own_loops.held.record import decode_record
 
@@ -19,6 +22,13 @@ GOLDEN = json.loads(Path(__file__).with_name("rare_values.json").read_text())
 
 def test_flags():
     assert decoder._immutable(GOLDEN["flags"]) is re.IGNORECASE | re.MULTILINE
+
+
+def test_locks_and_a_logger():
+    tools = decoder.Decoder(ObjectGraph(), [], torch.device("cpu"))
+    lock, reentrant, logger = (tools.value(node, None) for node in GOLDEN["tools"])
+    assert (type(lock), type(reentrant)) == (type(threading.Lock()), type(threading.RLock()))
+    assert logger is logging.getLogger("train.average")
 
 
 def stored_gradients(name):

@@ -3,6 +3,7 @@
 import collections
 import dataclasses
 import io
+import logging
 import operator
 import random
 import threading
@@ -100,6 +101,11 @@ KINDS = {
         lambda: Meter(0.0), in_place(lambda meter, step: setattr(meter, "value", meter.value + 0.5))
     ),
     "replaced object": Kind(lambda: Meter(zero()), lambda meter, step: Meter(meter.value + 1)),
+    "new object with a lock and a logger": Kind(
+        lambda: Meter([zero()]),
+        lambda meter, step: Meter([meter.value[0] + 1, threading.Lock(), logging.getLogger("x")]),
+        lambda meter: repr((meter.value[0], *map(type, meter.value))),
+    ),
     "slots": Kind(
         lambda: SlottedMeter(zero()),
         in_place(lambda meter, step: setattr(meter, "value", meter.value + 1)),

@@ -28,6 +28,7 @@ from unbroken.data.summaries import is_collection, sample_summary, size_bytes, w
 from unbroken.state.discovery import python_containers
 from unbroken.state.discovery.audited_changes import SNAPSHOT_S
 from unbroken.state.discovery.deep_watch import SCAN_SHARE, DeepWatch
+from unbroken.state.discovery.process_values import files_of_class, may_be_from_clock
 from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS
 
@@ -76,7 +77,7 @@ class AttributeHistory:
     """What is known of one object's attributes since it was first seen. The sets hold their names.
 
     Args:
-        attributes: The object's `__dict__`.
+        owner: The object.
         whole_bytes: A value up to this size is compared whole, and a larger one by samples and
             by an occasional full scan (an *audit*).
         codec: Encodes what the script has changed.
@@ -105,13 +106,14 @@ class AttributeHistory:
 
     def __init__(
         self,
-        attributes: Mapping[str, Any],
+        owner: Any,
         whole_bytes: int,
         codec: AttributeCodec,
         *,
         is_worker: bool,
         ignored: Collection[str] = (),
     ) -> None:
+        self._cls, attributes = type(owner), vars(owner)
         self.changed: set[str] = set()
         self.replaced: set[str] = set()
         self.unsavable: set[str] = set()
@@ -191,7 +193,7 @@ class AttributeHistory:
             if name not in self.changed:
                 if type(value) in KINDS or name in self._ignored:
                     continue
-                if is_of_process(name, value, is_fetched=name in self.fetched):
+                if is_of_process(self._cls, name, value, is_fetched=name in self.fetched):
                     continue
                 is_loaded = name in self.replaced and type(value) not in SCALARS
                 if (
@@ -339,13 +341,14 @@ def _is_empty(value: Any) -> bool:
     return isinstance(value, _GROWABLE) and not value
 
 
-def is_of_process(name: str, value: Any, *, is_fetched: bool = True) -> bool:
-    """Return True for a pid, or a float that is a statistic by its name or a time by its value.
+def is_of_process(cls: Any, name: str, value: Any, *, is_fetched: bool = True) -> bool:
+    """Return True for a pid, or a float that an instance of `cls` has from a clock.
 
-    Saving it would make two equal runs differ. Only what fetches change is a statistic: the script
-    may set `time_mask_prob`.
+    Saving it would make two equal runs differ. The name or the value only suggests a clock: the
+    script may set `time_mask_prob`, and a fetch may advance the `time` of a simulation.
     """
     if type(value) is float:
         is_statistic = is_fetched and bool(STATISTICS.search(name))
-        return is_statistic or abs(value - unix_time(SystemClock())) < _YEAR_S
+        is_time = is_statistic or abs(value - unix_time(SystemClock())) < _YEAR_S
+        return is_time and may_be_from_clock(name, files_of_class(cls))
     return type(value) is int and "pid" in name and value == os.getpid()

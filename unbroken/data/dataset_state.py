@@ -419,7 +419,7 @@ class DatasetState:
         whole_bytes = MAX_BYTES * _FEW_OBJECTS // max(len(self._objects), _FEW_OBJECTS)
         codec = AttributeCodec({}) if self._is_worker else codec_of(owner)  # no script runs there
         history = AttributeHistory(
-            vars(owner), whole_bytes, codec, is_worker=self._is_worker, ignored=_set_by_torch(owner)
+            owner, whole_bytes, codec, is_worker=self._is_worker, ignored=_set_by_torch(owner)
         )
         if not self._is_worker and type(owner).__weakrefoffset__:  # an IntEnum has none
             weakref.finalize(owner, _histories.pop, id(owner), None)

@@ -40,6 +40,7 @@ class WorkerCopies:
     def __init__(self, loader: Any) -> None:
         members = LoaderGraph([loader.dataset, loader.collate_fn]).members
         self._live = {key: vars(owner) for key, owner in members.items() if is_watched(owner)}
+        self._classes = {key: type(owner) for key, owner in members.items()}
         self._initial = {key: dict(live) for key, live in self._live.items()}
         self._contents = {
             (key, name): encode(value)
@@ -87,7 +88,7 @@ class WorkerCopies:
             for name in sorted({*self._initial[key], *(() if key == _LOADER else live)}):
                 value = live.get(name, ABSENT)
                 is_new = value is not self._as_set_up(key, name)
-                if is_new and not is_of_process(name, value):
+                if is_new and not is_of_process(self._classes.get(key, object), name, value):
                     found[key, name] = value
         return found
 

@@ -152,3 +152,32 @@ habit(
     updated="extra_sums.append(next(extra_batches).sum().item())",
     after='Path(out, "extra_sums.txt").write_text(str(extra_sums))',
 )
+habit(
+    "state",
+    "settings_beside_a_thread",
+    8,
+    imports="import threading",
+    top="""
+    class Average:
+        def __init__(self):
+            self.value, self.lock, self.logger = 0.0, threading.Lock(), logging.getLogger("average")
+
+    class Noise:
+        saver = average = None
+        is_saving = is_on = False
+        calls = mask_time = 0
+
+        def add(self, batch):
+            if not self.is_saving:
+                self.saver, self.is_saving = threading.Thread(), True
+            self.calls += bool(self.saver.name)
+            if self.calls == 2:
+                self.is_on, self.mask_time, self.average = True, 0.25, Average()
+            if self.is_on:
+                self.average.value += self.mask_time
+                batch = batch + 0.01 * self.average.value
+            return batch
+    """,
+    build="noise_source = Noise()",
+    batch="batch = noise_source.add(batch)",
+)

@@ -66,6 +66,14 @@ class Counts(Rows):
         return index + 100 * self.used
 
 
+class Simulates(Rows):
+    sim_time = sentiment = 0.0
+
+    def __getitem__(self, index):
+        self.sim_time, self.sentiment = self.sim_time + 100, self.sentiment + 1000
+        return index + int(self.sim_time + self.sentiment)
+
+
 class Rotates(Rows):
     def __init__(self):
         self.queue = list(range(11))
@@ -237,7 +245,7 @@ def resumes(kind, fetch, steps=range(2, 2 * BATCHES + 2), **options):
 
 
 STATEFUL = [
-    *(Dealer, Counts, Rotates, Curriculum),
+    *(Dealer, Counts, Simulates, Rotates, Curriculum),
     *(SharesItsFirstOrder, ShrinksItsSubset, CollatorCounts, Pipeline),
 ]
 FETCHES = pytest.mark.parametrize("fetch", [iter, one_ahead])

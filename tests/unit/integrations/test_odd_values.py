@@ -246,10 +246,10 @@ def test_what_cannot_be_stored_is_named_once_and_keeps_its_value_from_the_set_up
     assert storable(usual, "usual") is usual
 
     for count in (1, 2):
-        saved = storable({"count": count, "tools": (0, threading.Lock())}, "some_callback")
+        saved = storable({"count": count, "tools": (0, threading.Thread())}, "some_callback")
     assert [text.split()[0] for text in said.messages] == ["some_callback.tools[1]:"]
 
-    lock = threading.Lock()
-    restored = with_live(saved, lambda: {"count": 0, "tools": (5, lock)})
-    assert restored == {"count": 2, "tools": (0, lock)}
+    thread = threading.Thread()
+    restored = with_live(saved, lambda: {"count": 0, "tools": (5, thread)})
+    assert restored == {"count": 2, "tools": (0, thread)}
     assert with_live(saved, dict) == saved

@@ -33,11 +33,13 @@ from unbroken.integrations.loops.iterator_stubs import DroppedPart
 from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.new_loaders import COLLATORS, is_data_class
 from unbroken.integrations.loops.saving import LoopEncoder
+from unbroken.integrations.loops.sites import SOURCES
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.audited_changes import Outcome, restore_audited
 from unbroken.state.discovery.comparison import Comparison
 from unbroken.state.discovery.decoder import Lost, Missing, class_named, put_state
 from unbroken.state.discovery.graph import ABSENT, Holder, label_of
+from unbroken.state.discovery.process_values import files_of_class, may_guard, names_in_path
 from unbroken.training.own_loops.held.initial_entries import InitialEntriesDecoder
 
 
@@ -226,7 +228,7 @@ class Restorer(InitialEntriesDecoder):
         path = place if isinstance(place, str) else ""
         found: dict[Any, Any] = {}
         restored = []
-        is_whole = True
+        lacking: set[str] = set()
         for position, (key_node, node) in enumerate(pairs):
             if type(key_node) is list:  # an encoded key means nothing to a reader
                 name = path + label_of(key_node, position)
@@ -250,17 +252,23 @@ class Restorer(InitialEntriesDecoder):
                 else:
                     restored.append(_RestoredEntry(place, key, node))
             except Missing as missing:
-                is_whole = False
+                lacking.update(names_in_path(name)[-1:])
                 if not missing.is_harmless:
                     self.missing.append(name)
                 if type(missing) is Lost and not path and key in live:
                     self.outdated_variables.append(name)
-        if path and not is_whole:
-            # Restore no flags of an incomplete object. A flag such as `is_open` may refer to the
-            # file or client that is missing.
-            found = {key: value for key, value in found.items() if type(value) is not bool}
+        for key, value in list(found.items()) if lacking else ():
+            # A variable that this process has not assigned yet has no other value to keep.
+            is_flag = type(value) is bool and (path or key in live)
+            if is_flag and may_guard(str(key), value, frozenset(lacking), self._files_of(path)):
+                del found[key]
         self._restored += [entry for entry in restored if entry.key in found]
         return found
+
+    def _files_of(self, path: str) -> frozenset[str]:
+        """Return the source files that may assign the entries of an object, or the variables."""
+        cls: Any = type(self.graph.objects.get(path))
+        return files_of_class(cls).union(SOURCES)
 
     def _is_outdated(self, node: Any, live: Any, *, is_variable: bool) -> bool:
         """Return True if training had put unsavable data here, and `live` is still the set-up's.

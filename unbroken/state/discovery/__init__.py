@@ -20,6 +20,7 @@ items can change. The *set-up* is what the script runs before its first step.
     in_place         saves the whole content of an object that is not walked
     functions        finds a function or a lambda again in a restarted script
     clocks, handles  recognize timers, pids and descriptors, which must not be restored
+    process_values   recognizes durations, and the flags that say whether a file is open
     tasks            marks the tasks of progress bars
     selected         parses the option `variables`
     sizes            names the variables that make snapshots large

@@ -7,8 +7,10 @@ code before its training. No code that a snapshot names is imported or called.
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import sys
+import threading
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import date, datetime, timedelta
@@ -29,6 +31,7 @@ from unbroken.state.discovery.graph import ABSENT, ObjectGraph
 from unbroken.state.discovery.kinds import (
     DICTS,
     FACTORIES,
+    LOCKS,
     SEQUENCES,
     Kind,
     can_rebuild,
@@ -178,6 +181,11 @@ class Decoder:
                 return torch.compile(self.value(inner, ABSENT), **packing.decode(options))
             case ["exhausted"]:
                 return iter(())
+            case ["lock", index]:
+                is_made = type(live) is LOCKS[index]
+                return live if is_made else threading.RLock() if index else threading.Lock()
+            case ["logger", name]:
+                return logging.getLogger(name)
             case ["bytearray", data]:
                 return bytearray(data)
             case ["generator", name, state]:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import logging
 import operator
 import os
 from collections.abc import Mapping
@@ -37,6 +38,7 @@ from unbroken.state.discovery.handles import holds_handle, is_handle
 from unbroken.state.discovery.kinds import (
     DICTS,
     FACTORIES,
+    LOCKS,
     SEQUENCES,
     Kind,
     can_rebuild,
@@ -134,6 +136,11 @@ class Encoder:
                 return self._array(path, value) or self._parts(path, value, depth)
             case Kind.OBJECT | Kind.FILE if node := self._parts(path, value, depth):
                 return node
+            # An average that training creates must not be lost for the sake of its lock or logger.
+            case Kind.OBJECT if cls in LOCKS:
+                return ["lock", LOCKS.index(cls)]
+            case Kind.OBJECT if cls is logging.Logger and not value.handlers:
+                return ["logger", value.name]
             case Kind.BUFFER if cls is bytearray:
                 return ["bytearray", bytes(value)]
             case Kind.ITERATOR if is_exhausted(value):

@@ -11,6 +11,7 @@ import enum
 import functools
 import io
 import queue
+import threading
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, timedelta
@@ -38,6 +39,9 @@ FACTORIES: dict[str, Any] = {cls.__name__: cls for cls in (list, int, float, dic
 """By their stored names: the containers that a restart can create, and the factories of a
 `defaultdict`.
 """
+
+LOCKS = (type(threading.Lock()), type(threading.RLock()))
+"""A snapshot has the index of a lock's class, and a restart gets one that nobody holds."""
 
 
 class Kind(enum.Enum):

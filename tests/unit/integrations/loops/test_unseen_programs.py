@@ -164,7 +164,7 @@ def test_a_constant_is_restored_where_the_set_up_has_not_used_it_again(tmp_path,
 
 
 @pytest.mark.matrix(quick=1)
-@pytest.mark.parametrize("value", ["(n for n in range(99))", "threading.Lock()"])
+@pytest.mark.parametrize("value", ["(n for n in range(99))", "threading.Thread()"])
 @pytest.mark.parametrize("is_made_again", [False, True])
 def test_a_variable_that_no_restart_can_bind_is_named_early(tmp_path, capsys, value, is_made_again):
     text = f"""

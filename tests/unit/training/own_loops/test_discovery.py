@@ -194,12 +194,12 @@ def test_a_timer_stays_with_the_process_at_each_restart(clock, is_read_again):
 
 
 def test_what_describes_a_handle_or_the_launch_is_named_and_the_best_loss_is_restored(capfd):
-    build = callback_with(lock=lambda: None, is_open=bool, elapsed=float, best=lambda: math.inf)
+    build = callback_with(log=lambda: None, is_open=bool, elapsed=float, best=lambda: math.inf)
     process = Process(build)
-    vars(process.holder).update(lock=threading.Lock(), is_open=True, elapsed=3.5, best=0.25)
+    vars(process.holder).update(log=threading.Thread(), is_open=True, elapsed=3.5, best=0.25)
     restarted = Process(build, process.snapshot())
     assert vars(restarted.holder) == {
-        "lock": None,
+        "log": None,
         "is_open": False,
         "elapsed": 0,
         "best": 0.25,
@@ -429,7 +429,7 @@ def test_a_large_output_of_a_layer_is_named_and_the_count_that_may_describe_it_i
 
     process = Process(build)
     process.holder(torch.ones(WIDE))
-    process.holder.length = WIDE
+    vars(process.holder).update(length=WIDE)
     process.snapshot()
     assert process.record.left == ["model.inner.offsets", "model.inner.length"]
 
@@ -472,11 +472,34 @@ def test_I39_the_flags_of_a_callback_and_of_a_module_are_restored(monkeypatch):
 
 
 def test_I39_a_count_beside_a_file_that_training_has_opened_is_restored():
-    build = callback_with(lock=lambda: None, is_open=bool, num_bad_epochs=int)
+    build = callback_with(log=lambda: None, is_open=bool, num_bad_epochs=int)
     process = Process(build)
-    vars(process.holder).update(lock=threading.Lock(), is_open=True, num_bad_epochs=2)
+    vars(process.holder).update(log=threading.Thread(), is_open=True, num_bad_epochs=2)
     restarted = Process(build, process.snapshot())
-    assert vars(restarted.holder) == {"lock": None, "is_open": False, "num_bad_epochs": 2}
+    assert vars(restarted.holder) == {"log": None, "is_open": False, "num_bad_epochs": 2}
+
+
+class Schedule:
+    log, is_logging, is_frozen, time_mask_prob, train_time = None, False, False, 0.0, 0.0
+
+    def after_step(self, step):
+        if not self.is_logging:
+            self.log, self.is_logging = threading.Thread(), True
+        self.is_frozen, self.time_mask_prob = step > 0, step / 10
+
+    def measure(self):
+        self.train_time += time.process_time()
+
+
+def test_I39_settings_are_restored_beside_a_guard_and_a_duration():
+    def build(model, callback):
+        return inside(callback, Schedule())
+
+    process = Process(build)
+    process.holder.after_step(2)
+    process.holder.measure()
+    restarted = Process(build, process.snapshot())
+    assert vars(restarted.holder) == {"is_frozen": True, "time_mask_prob": 0.2}
 
 
 def test_a_flag_beside_data_that_cannot_be_saved_is_left_so_that_the_script_prepares_it_again():
@@ -541,6 +564,22 @@ def test_I39_what_a_layer_keeps_for_its_next_forward_pass_is_restored(cls):
         x = torch.full((WIDE,), step + 1.0)
         assert torch.equal(process.holder(x), plain(x))
         snapshot = process.snapshot()
+
+
+class WarmsUp(Layer):
+    def forward(self, x):
+        self.num_calls += 1
+        self.kept = x.clone()  # for a plot
+        return x * min(self.num_calls, 9)
+
+
+def test_I39_a_counter_beside_a_large_output_is_restored():
+    def build(model, callback):
+        return inside(model, WarmsUp())
+
+    process = Process(build)
+    process.holder(torch.ones(WIDE))
+    assert Process(build, process.snapshot()).holder.num_calls == 1
 
 
 class Attention(Layer):

@@ -6,15 +6,16 @@ No value is dropped in silence, unless it belongs to the process.
 
 A value with tensors, or with an object that cannot be saved, decides its own fate. The fate of a
 *plain value*, such as a number or a list of strings, is a guess from the other attributes of its
-object, the *owner*. For example, a count beside a moving average is saved.
+object, the *owner*, and from the code that assigns it. For example, a count beside a moving average
+is saved.
 """
 
 from __future__ import annotations
 
 import enum
 import re
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FunctionType
 from typing import Any
 
@@ -23,6 +24,12 @@ from torch import nn
 
 from unbroken.state import model_state
 from unbroken.state.discovery.kinds import Kind, kind_of
+from unbroken.state.discovery.process_values import (
+    files_of_class,
+    may_be_from_clock,
+    may_guard,
+    names_in_path,
+)
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.training.own_loops.held.assignments import AssignmentTracker, names_duration
 from unbroken.training.own_loops.held.codec import EncodedChange, HeldEncoder
@@ -43,6 +50,8 @@ _TRAINER_PATH = "trainer"
 """The name that adapters give to the trainer among the roots."""
 
 _STATEFUL_KINDS = (Kind.TENSOR, Kind.ARRAY, Kind.MODULE, Kind.OPTIMIZER, Kind.ITERATOR)
+
+_NamesByOwner = dict[Owner, frozenset[str]]
 
 AreSavedElsewhere = Callable[[Sequence[torch.Tensor]], bool]
 """Tells whether other parts of the snapshot, such as the extras, hold all of these tensors."""
@@ -109,6 +118,7 @@ class Selection:
         # The large values that are left to the script. They are not encoded again.
         self._large_and_left: dict[str, Fate] = {}
         self._reads: dict[type, Reads] = {}
+        self._files: dict[type, frozenset[str]] = {}
         # What the graph cannot watch, or has stopped watching. These paths may have changed.
         self._unwatched = [*graph.lost, *graph.unexplored]
 
@@ -125,9 +135,9 @@ class Selection:
         fates = dict(self._large_and_left)
         # What a restart will lack in each owner: something that training has opened (a handle), any
         # value that is left or lost, or such a value with tensors (a cache).
-        self._owners_with_handles: set[Owner] = set()
-        self._owners_with_unsaved: set[Owner] = set()
-        self._owners_with_caches: set[Owner] = set()
+        self._handles: _NamesByOwner = defaultdict(frozenset)
+        self._unsaved: _NamesByOwner = defaultdict(frozenset)
+        self._caches: _NamesByOwner = defaultdict(frozenset)
         referenced: set[str] = set()
         lost_data: set[str] = set()
         while True:
@@ -232,11 +242,26 @@ class Selection:
             not issubclass(type(part), DATA_CLASSES) for part in one.unsavable
         )
         if has_opened or (one.change.key is None and one.unsavable):
-            self._owners_with_handles.add(owner)
+            self._handles[owner] |= set(_names_of(one, owner))
         if fate in (Fate.LEFT, Fate.LOST):
-            self._owners_with_unsaved.add(owner)
+            self._unsaved[owner] |= set(_names_of(one, owner))
             if one.tensor_numbers:
-                self._owners_with_caches.add(owner)
+                self._caches[owner] |= set(_names_of(one, owner))
+
+    def _may_guard(self, one: EncodedChange, owner: Owner, lacking: _NamesByOwner) -> bool:
+        """Return True if a plain value may describe one of these parts of its owner."""
+        if owner not in lacking:
+            return False
+        flag = one.value if type(one.value) is bool else None
+        return may_guard(_names_of(one, owner)[-1], flag, lacking[owner], self._files_of(owner))
+
+    def _files_of(self, owner: Owner) -> frozenset[str]:
+        """Return the source files that may assign the owner's attributes."""
+        cls: Any = type(self.graph.objects.get(owner.path))
+        if cls not in self._files:
+            own = (function.__code__.co_filename for function in self._project_functions())
+            self._files[cls] = files_of_class(cls).union(own)
+        return self._files[cls]
 
     def _is_training_state(self, one: EncodedChange, owner: Owner, *, has_tensors: bool) -> bool:
         """Guess whether a plain value belongs to the training, and not to the process.
@@ -247,10 +272,11 @@ class Selection:
         cls = type(one.value)
         # A flag may say that a file is open, and a count how long a cache is. A float, such as the
         # best loss, does neither, unless it is in a layer of the model.
-        if cls is bool and owner in self._owners_with_handles:
+        if cls is bool and self._may_guard(one, owner, self._handles):
             return False
-        has_cache = owner in self._owners_with_caches or self.graph.has_resized_buffer(owner)
-        if has_cache and (cls is not float or owner.is_layer):
+        if (cls is not float or owner.is_layer) and (
+            self._may_guard(one, owner, self._caches) or self.graph.has_resized_buffer(owner)
+        ):
             return False
         # An earlier process has taken this value for training state.
         if self.assignments.was_restored(one.change):
@@ -264,10 +290,14 @@ class Selection:
         is_duration = (
             names_duration(one.change.key) and cls is float and one.change.node == one.value
         )
-        if is_duration and not has_tensors:
+        if (
+            is_duration
+            and not has_tensors
+            and may_be_from_clock(str(one.change.key), self._files_of(owner))
+        ):
             return False
         # A trainer may replace its validation set by a prepared one, and note that in a flag.
-        if self._is_attached and not (cls is bool and owner in self._owners_with_unsaved):
+        if self._is_attached and not (cls is bool and self._may_guard(one, owner, self._unsaved)):
             return True
         is_trainer = owner.path == _TRAINER_PATH
         # A flag of the trainer, a module, a class or a function says what the process has prepared.
@@ -302,9 +332,12 @@ class Selection:
     def _reads_of(self, owner: Owner) -> Reads:
         cls: Any = type(self.graph.objects.get(owner.path))
         if cls not in self._reads:
-            functions = (function for _, function in self.graph.of_type(FunctionType))
-            self._reads[cls] = reads_of(cls, filter(self.graph.is_from_project, functions))
+            self._reads[cls] = reads_of(cls, self._project_functions())
         return self._reads[cls]
+
+    def _project_functions(self) -> Iterator[FunctionType]:
+        functions = (function for _, function in self.graph.of_type(FunctionType))
+        return filter(self.graph.is_from_project, functions)
 
     def _owner_of(self, one: EncodedChange) -> Owner:
         """Return the owner of the changed object. The path of a gradient has none of its own."""
@@ -321,6 +354,12 @@ def _attribute_of(one: EncodedChange, owner: Owner) -> str:
     if one.change.key == "cell_contents":  # a closure's variable, which ends the cell's path
         return one.change.path.rpartition(".")[2]
     return re.split(r"\W", one.name.removeprefix(f"{owner.path}."))[0]
+
+
+def _names_of(one: EncodedChange, owner: Owner) -> list[str]:
+    """Return the attributes and keys that lead from the owner to a change, or else its own name."""
+    path = one.change.path if one.change.key == "cell_contents" else one.name
+    return names_in_path(path.removeprefix(owner.path)) or names_in_path(path)[-1:] or [""]
 
 
 def _is_window(value: Any) -> bool:
