@@ -181,3 +181,22 @@ habit(
     build="noise_source = Noise()",
     batch="batch = noise_source.add(batch)",
 )
+habit(
+    "state",
+    "replay_buffer_as_dataset",
+    6,
+    needs="own_loop",
+    top="""
+    class Replay(torch.utils.data.Dataset):
+        def __init__(self):
+            self.rows, self.start = None, 0
+
+        def add(self, batch):
+            if self.rows is None:
+                self.rows = torch.zeros(3, batch.shape[1])
+            self.rows[self.start % 3], self.start = batch[0], self.start + 1
+    """,
+    build="replay, start = Replay(), time.time()",
+    batch="replay.add(batch)\nbatch = batch + 0.1 * replay.rows.mean(0)",
+    updated="if time.time() - start > 1e6:\n    break",
+)

@@ -40,6 +40,7 @@ from unbroken.state.discovery.sizes import LargeVariables
 from unbroken.state.packing import SCALARS
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
 from unbroken.training.own_loops.held.tags import tags_of
+from unbroken.training.own_loops.held.unsaved_data import UnsavedData
 
 _SAVED_BY_OTHERS = (nn.Module, Optimizer, torch.amp.GradScaler, lr_scheduler.LRScheduler)
 """The walk names objects of these classes but does not enter them. Other code saves their state."""
@@ -134,6 +135,7 @@ class LoopGraph(ObjectGraph):
         self.tensor_locations: dict[str, Location] = {}
         self._parents: dict[str, tuple[str, Any]] = {}
         self.large = LargeVariables()
+        self.unsaved_data = UnsavedData()
         self.cursors: dict[int, Cursor] = {}
         self._cursor_holders: set[str] = set()
         self._namespace = namespace

@@ -140,6 +140,11 @@ class Stack:
             if (names := frames.live_in(frame)) is not None:
                 self._frames.insert(0, (frame, names))
 
+    @property
+    def functions(self) -> list[str]:
+        """The name of each frame's function, from the outermost."""
+        return [frame.f_code.co_name for frame, _ in self._frames]
+
     def read(self) -> list[dict[str, Any]]:
         """Return each frame's live variables, from the outermost frame.
 

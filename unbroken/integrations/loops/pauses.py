@@ -73,6 +73,9 @@ def stop_variables(site: Site) -> set[str]:
 
     A restart must not restore their saved values, or it would pause again at once. That holds too
     for the variables from which they are computed, such as the cached answer about a stop file.
+
+    If a name such as `start` also holds training state elsewhere, it comes with its place:
+    "main.start" and "<module>.start" are variables, and ".start" is an attribute or a key.
     """
     found = set()
     todo: deque[tuple[ast.AST, Source, Scope, int]] = deque(
@@ -86,11 +89,10 @@ def stop_variables(site: Site) -> set[str]:
                 continue
             seen.add(node)
             name = _key_of(node).lstrip(".[")
-            # The restore goes by name alone, so `start = time.time()` in a helper must not keep
-            # it from restoring another function's `start`.
-            is_in_condition = not depth and not isinstance(node, ast.Subscript)
-            if name and (is_in_condition or _is_always_external(name)):
+            if name and _is_always_external(name):
                 found.add(name)
+            elif name and not depth and not isinstance(node, ast.Subscript):
+                found |= _with_places(node, source, scope)
             is_call = isinstance(node, ast.Call)
             origins = _returns(last_name(node)) if is_call else _assignments(node, source, scope)
             todo += [
@@ -100,6 +102,16 @@ def stop_variables(site: Site) -> set[str]:
                 if part is not None
             ]
     return found
+
+
+def _with_places(variable: ast.AST, source: Source, scope: Scope) -> set[str]:
+    """Name a variable or an attribute for `stop_variables`."""
+    name = _key_of(variable)
+    if isinstance(variable, ast.Attribute):
+        return {name}
+    owners = (one.scope for one in _assignments(variable, source, scope))
+    places = {getattr(one, "name", "<module>") for one in (scope, *owners)}
+    return {f"{place}.{name}" for place in places}
 
 
 def reasons_to_return(

@@ -352,7 +352,7 @@ class Resume:
             made[level.cursor] = cast(ast.For, level.site.node).iter, level.frame
 
         def restore() -> None:
-            stack.write(self._restorer(BetweenItemsRestorer, saved).restore(stack.read()))
+            stack.write(self._restorer(BetweenItemsRestorer, saved, stack).restore(stack.read()))
 
         for cursor, (node, frame) in made.items():
             if node is not None:
@@ -378,13 +378,13 @@ class Resume:
 
     def _restore(self, saved: SavedCapture, stack: Stack) -> Restorer:
         """Restore one capture into the stack's frames and the set-up's objects."""
-        restorer = self._restorer(Restorer, saved)
+        restorer = self._restorer(Restorer, saved, stack)
         with self._with_body_stand_in(saved, stack):
             stack.write(restorer.restore(stack.read()))
         self.differing += restorer.outdated_variables
         return restorer
 
-    def _restorer(self, cls: type[Restorer], saved: SavedCapture) -> Restorer:
+    def _restorer(self, cls: type[Restorer], saved: SavedCapture, stack: Stack) -> Restorer:
         """Return a restorer of class `cls` for one capture. It adds to `self.missing`."""
         capture = {
             "data": saved.data,
@@ -392,7 +392,7 @@ class Resume:
             "tensors": self._tensors[slice(*saved.tensors)],
         }
         restorer = cls(self._graph, capture, self._goals, self._replayed_cursors, self._device)
-        restorer.kept = self._stop_variables
+        restorer.kept, restorer.functions = self._stop_variables, stack.functions
         restorer.missing = self.missing
         return restorer
 

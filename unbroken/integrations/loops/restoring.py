@@ -19,7 +19,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import torch
@@ -71,8 +71,8 @@ class Restorer(InitialEntriesDecoder):
         device: The device of the training.
 
     Attributes:
-        kept: The names of the variables and attributes that keep this process's value, such as a
-            flag that makes the loop pause.
+        kept: The variables and attributes that keep this process's value. See `stop_variables`.
+        functions: The name of each frame's function.
         missing: The paths of what could not be restored.
         outdated_variables, outdated_entries: Those that still have the set-up's value, although
             training had put other data there, such as a filtered data set.
@@ -103,6 +103,7 @@ class Restorer(InitialEntriesDecoder):
         self._passes: dict[str, Any] = {}
         self.has_container_attributes = saved["data"].get("has_container_attributes", False)
         self.kept: Container[str] = ()
+        self.functions: Sequence[str] = ()
         self.missing: list[str] = []
         self.outdated_variables: list[str] = []
         self.outdated_entries: list[str] = []
@@ -229,6 +230,8 @@ class Restorer(InitialEntriesDecoder):
         found: dict[Any, Any] = {}
         restored = []
         lacking: set[str] = set()
+        prefixes = self._prefixes_of(place) if self.kept else ()
+        changing = set(self._saved["data"].get("changing", ()))
         for position, (key_node, node) in enumerate(pairs):
             if type(key_node) is list:  # an encoded key means nothing to a reader
                 name = path + label_of(key_node, position)
@@ -243,9 +246,10 @@ class Restorer(InitialEntriesDecoder):
                 if key in live and self._is_outdated(node, live[key], is_variable=not path):
                     (self.outdated_entries if path else self.outdated_variables).append(name)
                 found[key] = self._decoded(name, node, live.get(key, ABSENT))
-                if key in self.kept and key in live:
+                is_kept = any(f"{prefix}{key_node}" in self.kept for prefix in prefixes)
+                if is_kept and key in live:
                     found[key] = live[key]
-                elif key in self.kept and node is True:
+                elif is_kept and node is True:
                     # A stop flag that the set-up has not assigned has its default in the class. It
                     # must not come back as True.
                     found[key] = False
@@ -255,7 +259,9 @@ class Restorer(InitialEntriesDecoder):
                 lacking.update(names_in_path(name)[-1:])
                 if not missing.is_harmless:
                     self.missing.append(name)
-                if type(missing) is Lost and not path and key in live:
+                if {name, path + label_of(key_node, position)} & changing:
+                    self.outdated_entries.append(name)
+                elif type(missing) is Lost and not path and key in live:
                     self.outdated_variables.append(name)
         for key, value in list(found.items()) if lacking else ():
             # A variable that this process has not assigned yet has no other value to keep.
@@ -264,6 +270,13 @@ class Restorer(InitialEntriesDecoder):
                 del found[key]
         self._restored += [entry for entry in restored if entry.key in found]
         return found
+
+    def _prefixes_of(self, place: int | str) -> tuple[str, ...]:
+        """Return what may precede the name of a frame's variable or an object's entry in `kept`."""
+        if isinstance(place, int):
+            return "", f"{self.functions[place]}."
+        is_module = issubclass(type(self.graph.objects[place]), ModuleType)
+        return ("", ".", "<module>.") if is_module else ("", ".")
 
     def _files_of(self, path: str) -> frozenset[str]:
         """Return the source files that may assign the entries of an object, or the variables."""

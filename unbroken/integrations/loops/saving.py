@@ -34,6 +34,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from unbroken.data.dataset_state import is_tracked
 from unbroken.integrations.loops import new_optimizers
 from unbroken.integrations.loops.cursors import Cursor, is_raw_iterator
 from unbroken.integrations.loops.graph import LoopGraph
@@ -46,6 +47,7 @@ from unbroken.state.discovery.encoder import is_exhausted, state_of
 from unbroken.state.discovery.entries import are_identical, is_same, items_of
 from unbroken.state.discovery.graph import ABSENT, Holder
 from unbroken.state.discovery.kinds import Kind, can_rebuild, kind_of, name_of
+from unbroken.state.discovery.origins import assigned_outside_fetches
 from unbroken.state.discovery.sizes import LARGE_BYTES
 from unbroken.state.packing import SCALARS
 from unbroken.training.own_loops.held.initial_entries import InitialEntriesEncoder
@@ -91,7 +93,8 @@ class Capture:
         data: The part that is stored. "frames" has the variables of each frame, and "changes" the
             changes to the set-up's objects. "states" has the states of random generators, input
             files and buffers. "has_container_attributes" tells it from an older snapshot, which
-            lacks the attributes of dict and list subclasses.
+            lacks the attributes of dict and list subclasses. "changing" has the paths of the
+            objects with an unsavable part whose tensors change (see `held.unsaved_data`).
         tensors, cursors: The tensors and cursors that `data` refers to by index.
         unsaved: The objects that cannot be saved, by path. `data` has only their class.
         referenced: The paths of the set-up's objects that `data` refers to.
@@ -204,6 +207,7 @@ def capture(
         },
         "states": {path: encoder.state(path, value) for path, value in graph.with_state.items()},
         "has_container_attributes": True,
+        **({"changing": encoder.changing} if encoder.changing else {}),
     }
     graph.large.report(zip(encoder.tensor_paths, encoder.tensors, strict=True))
     encoder.captured.data = data
@@ -247,6 +251,7 @@ class LoopEncoder(InitialEntriesEncoder):
         self._unsaved_parts: list[UnsavedPart] | None = None
         """Collects the unsaved parts of the iterator or variable that is being encoded."""
         self.initial_entries = graph.initial_entries
+        self.changing: list[str] = []
         self.captured = Capture(
             tensors=self.tensors,
             unsaved=self.unsaved,
@@ -285,11 +290,10 @@ class LoopEncoder(InitialEntriesEncoder):
             for key, child in now.items()
             if not (is_in_order and _is_unchanged(child, before.get(key, ABSENT)))
         }
-        if issubclass(type(value), Dataset) and any(
-            type(now[key]) not in SCALARS and before.get(key) is None for key in changed
-        ):
-            # The dataset has lazily opened a file or filled a cache. Its other attributes may
-            # say so, and must not be restored without it.
+        filled = (
+            key for key in changed if type(now[key]) not in SCALARS and before.get(key) is None
+        )
+        if issubclass(type(value), Dataset) and _has_filled_cache(value, set(filled)):
             return None
         dropped = [self.value(path, key) for key in before if key not in now or not is_in_order]
         pairs = self.pairs(path, changed, is_dict=isinstance(value, dict))
@@ -312,7 +316,13 @@ class LoopEncoder(InitialEntriesEncoder):
             self.captured.passes.append(own)
             return ["pass", own.key]
         if type(value) is not Cursor:
-            return super().value(path, value, depth)
+            num_unsavable, num_tensors = self._num_unsavable, len(self.tensors)
+            node = super().value(path, value, depth)
+            is_incomplete = self._is_snapshot and not depth and self._num_unsavable > num_unsavable
+            tensors = self.tensors[num_tensors:] if is_incomplete else ()
+            if tensors and self.graph.unsaved_data.has_changed(path, value, tensors):
+                self.changing.append(path)
+            return node
         setup_path = self.graph.path_of(value)
         origin = None if value.origin is None else self.graph.path_of(value.origin)
         # Neither the cursor nor its loader is from the set-up. A restart can create the cursor only
@@ -441,6 +451,16 @@ class _LoaderProbe(LoopEncoder):
         if is_nameless or self._num_items > MAX_LOADER_ITEMS:
             return None
         return super().mutable(path, value, depth)
+
+
+def _has_filled_cache(dataset: Any, filled: set[Any]) -> bool:
+    """Return True if these attributes, which were None, may be a cache or an open file.
+
+    The dataset's other attributes may then describe it, and must not be restored without it. That
+    does not hold for a replay buffer without a loader, whose method `add` allocates its rows.
+    """
+    cls: Any = type(dataset)
+    return bool(filled) and (is_tracked(dataset) or not filled <= assigned_outside_fetches(cls))
 
 
 def _is_unchanged(value: Any, before: Any) -> bool:

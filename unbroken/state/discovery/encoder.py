@@ -139,7 +139,9 @@ class Encoder:
             # An average that training creates must not be lost for the sake of its lock or logger.
             case Kind.OBJECT if cls in LOCKS:
                 return ["lock", LOCKS.index(cls)]
-            case Kind.OBJECT if cls is logging.Logger and not value.handlers:
+            case Kind.OBJECT if cls is logging.RootLogger or (
+                cls is logging.Logger and not value.handlers
+            ):
                 return ["logger", value.name]
             case Kind.BUFFER if cls is bytearray:
                 return ["bytearray", bytes(value)]

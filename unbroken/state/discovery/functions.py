@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import operator
 import sys
 from collections.abc import Iterator
 from traceback import walk_stack
@@ -28,6 +29,8 @@ _COMPUTING = (
 """A snapshot may name the project's code, torch's operators and the code of these modules. It must
 not be able to hand the script a function such as `os.system`.
 """
+
+_BUILT_IN = (print, min, max, operator.lt, operator.le, operator.gt, operator.ge)
 
 
 def address_of(code: Any) -> list[str] | None:
@@ -50,7 +53,7 @@ def _may_name(code: Any) -> bool:
     is_native = type(code) is BuiltinFunctionType
     if not is_native and type(code) is not FunctionType and not issubclass(type(code), type):
         return False
-    if f"{code.__module__}.".startswith(_COMPUTING) or code is print:
+    if f"{code.__module__}.".startswith(_COMPUTING) or any(code is one for one in _BUILT_IN):
         return True
     if is_native:
         return code is getattr(torch._C._VariableFunctions, code.__name__, None)

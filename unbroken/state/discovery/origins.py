@@ -208,6 +208,21 @@ def reassigned_by(kind: type) -> frozenset[str]:
 
 
 @functools.lru_cache(maxsize=4096)
+def assigned_outside_fetches(kind: type) -> frozenset[str]:
+    """Return the attributes that a dataset's methods reassign, but none that a loader may call."""
+    members = {name: one for base in reversed(kind.__mro__) for name, one in vars(base).items()}
+    getters = {name: one.fget if type(one) is property else one for name, one in members.items()}
+    methods = {
+        name: inspect.unwrap(one) for name, one in getters.items() if inspect.isfunction(one)
+    }
+    called = [name for name in methods if name.startswith("__") and name != "__init__"]
+    for name in called:
+        called += methods.keys() & set(names_in(methods[name].__code__)) - set(called)
+    of_fetches = (_assigned_by_function(methods[name]) for name in called)
+    return frozenset().union(*map(reassigned_by, kind.__mro__)).difference(*of_fetches)
+
+
+@functools.lru_cache(maxsize=4096)
 def names_in(code: CodeType) -> tuple[str, ...]:
     """Return the globals and attributes that some code mentions, also in its nested functions."""
     nested = (names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))

@@ -224,6 +224,17 @@ def test_what_cannot_be_saved_is_named(value, fate):
     assert getattr(process.record, fate) == ["Callback.state"]
 
 
+@pytest.mark.parametrize("change", [0, 1])
+def test_I38_an_unsavable_object_is_a_known_loss_once_its_tensors_have_changed(change):
+    process = Process(callback_with())
+    process.holder.late = Callback()
+    vars(process.holder.late).update(value=torch.ones(2), worker=threading.Thread())
+    process.snapshot()
+    process.holder.late.value.data += change
+    (finding,) = Process(callback_with(), process.snapshot()).held.mismatch
+    assert finding.needs is (Permission.LOST if change else None)
+
+
 def test_what_lies_beyond_the_limits_of_the_walk_is_restored(monkeypatch):
     monkeypatch.setattr(graph, "MAX_OBJECTS", 50)
     build = callback_with(

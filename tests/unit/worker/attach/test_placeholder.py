@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from unbroken.worker.attach import placeholder
 
 answers = iter([{}, {}, None])
-placeholder.ask = lambda *_: SimpleNamespace(variables=next(answers))
+placeholder.ask = lambda *_: SimpleNamespace(variables=next(answers), is_preparation=False)
 placeholder.fork_program(SimpleNamespace(link="", supervisor=0), ["train.py"])
 print(repr(sys.stdin.read()))
 """

@@ -10,7 +10,7 @@ Example. A script gives this callback to its trainer:
             self.teacher = load_teacher()            # never changes
             self.average = copy.deepcopy(model)      # written in place after each step
             self.best_loss = math.inf                # assigned after each evaluation
-            self.lock = None                         # becomes a threading.Lock
+            self.log = None                          # becomes an open file
 
 1. The script's *set-up*, the code before the training, builds the callback. The trainer's adapter
    lists the callback as a starting point of the search (`roots`), and creates a `HeldState`
@@ -18,10 +18,10 @@ Example. A script gives this callback to its trainer:
 2. A walk gives each reachable object a *path*, such as "Distill.average.head.weight" (`graph`). The
    tensors are hashed, not copied (`changes`).
 3. Before a snapshot, a *scan* looks for changes. The tensors of `average` have been written, and
-   the teacher's have not (`script_tensors`). `best_loss` and `lock` have been assigned
+   the teacher's have not (`script_tensors`). `best_loss` and `log` have been assigned
    (`assignments`).
 4. The assigned values are encoded as plain data (`codec`). `best_loss` is training state, and is
-   saved. The lock belongs to the process, and is not (`selection`).
+   saved. The file belongs to the process, and is not (`selection`).
 5. The snapshot gets the tensors of `average` (`stored_tensors`), and a `Record` with the best loss
    and a digest of the teacher (`record`).
 6. The job is killed and restarted. The set-up builds a new callback, whose objects get the same
@@ -37,6 +37,7 @@ Modules:
     roots             where the search begins
     graph             names the objects that the roots reach
     code_follower     adds the globals and class attributes that the objects' methods mention
+    unsaved_data      notices that an object which cannot be saved holds training state
     loop_variables    the variables of a training loop that the script has written itself
     counters          finds library objects that have a counter, such as SciPy's samplers
     model_changes     notices the hooks that training adds to the model, and replaced layers

@@ -70,8 +70,8 @@ class EncodedChange:
         name: The path of the changed value.
         value: The value itself.
         tensor_numbers: The indices of the value's tensors in `HeldEncoder.tensors`.
-        unsavable: The objects in the value that a restart cannot create, such as a lock, a file or
-            an iterator. Functions are not listed.
+        unsavable: The objects in the value that a restart cannot create, such as a thread, a file
+            or an iterator. Functions are not listed.
         is_large: See `MAX_NODES`.
     """
 

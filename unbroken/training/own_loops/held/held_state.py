@@ -145,7 +145,8 @@ class HeldState:
         """A test for an older checkpoint that has the state which this one lacks, or None."""
         if self._lacks_model_changes:
             return _has_first_model
-        return _is_whole if self._record.lost_data else None
+        lost = self._record.lost_data
+        return functools.partial(_is_whole, lost) if lost else None
 
     def saved_switches(self) -> Iterable[str]:
         """Return the names of the kernel settings that a restart restores."""
@@ -474,9 +475,10 @@ class HeldState:
         return [*differing, *changed]
 
 
-def _is_whole(older: OlderCheckpoint) -> bool:
-    """Return True if a checkpoint lacks nothing that is surely training state."""
-    return not decode_record(older.read("held") or b"").lost_data
+def _is_whole(lost: list[str], older: OlderCheckpoint) -> bool:
+    """Return True if a checkpoint lacks neither these paths nor other training state."""
+    record = decode_record(older.read("held") or b"")
+    return not record.lost_data and set(lost).isdisjoint(record.lost)
 
 
 def _has_first_model(older: OlderCheckpoint) -> bool:

@@ -42,6 +42,7 @@ from unbroken.training.own_loops.held.graph import (
 )
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
 from unbroken.training.own_loops.held.reads import Reads, reads_of
+from unbroken.training.own_loops.held.unsaved_data import UnsavedData
 
 MAX_OUTPUT_BYTES = 1 << 20
 """A larger value in a layer is not saved if the layer never reads it, as with an attention map."""
@@ -64,8 +65,8 @@ class Fate(enum.Enum):
     """Tensors, random generators, and the plain values of training state."""
 
     IGNORED = enum.auto()
-    """Neither saved nor mentioned: files, locks, activations that no later step reads, and tensors
-    that another part of the snapshot holds.
+    """Neither saved nor mentioned: files, threads, activations that no later step reads, and
+    tensors that another part of the snapshot holds.
     """
 
     LEFT = enum.auto()
@@ -117,6 +118,7 @@ class Selection:
         }
         # The large values that are left to the script. They are not encoded again.
         self._large_and_left: dict[str, Fate] = {}
+        self._unsaved_data = UnsavedData()
         self._reads: dict[type, Reads] = {}
         self._files: dict[type, frozenset[str]] = {}
         # What the graph cannot watch, or has stopped watching. These paths may have changed.
@@ -154,8 +156,7 @@ class Selection:
             lost_data |= {
                 one.name
                 for one in encoded
-                if fates[one.name] is Fate.LOST
-                and any(kind_of(part) is Kind.OPTIMIZER for part in one.unsavable)
+                if fates[one.name] is Fate.LOST and self._is_lost_data(one)
             }
             self.saved = [one for one in encoded if fates[one.name] is Fate.SAVED]
             if len(self.saved) == len(encoded) or not self.encoder.has_aliases:
@@ -167,6 +168,12 @@ class Selection:
         self.left = [name for name, fate in fates.items() if fate is Fate.LEFT]
         self.left += [name for name in self._unwatched if not self._variables.names(name)]
         self.lost = [name for name, fate in fates.items() if fate is Fate.LOST]
+
+    def _is_lost_data(self, one: EncodedChange) -> bool:
+        """Return True if a value that cannot be saved is surely training state."""
+        has_optimizer = any(kind_of(part) is Kind.OPTIMIZER for part in one.unsavable)
+        tensors = [self.encoder.tensors[number] for number in one.tensor_numbers]
+        return has_optimizer or self._unsaved_data.has_changed(one.name, one.value, tensors)
 
     def _decide_fates(
         self, encoded: list[EncodedChange], are_saved_elsewhere: AreSavedElsewhere
@@ -223,7 +230,7 @@ class Selection:
             )
             if has_state and not collects_outputs:
                 return Fate.LOST
-            # Harmless means that the value is itself a lock, a logger or the like. The encoder
+            # Harmless means that the value is itself a thread, a bar or the like. The encoder
             # lists any other unsavable object in `unsaved`.
             is_harmless = one.unsavable[0] is one.value and one.name not in self.encoder.unsaved
             return Fate.IGNORED if is_harmless else Fate.LEFT
