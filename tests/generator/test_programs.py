@@ -179,6 +179,14 @@ def test_a_kill_before_uncleared_gradients_are_known_repeats_the_first_steps(run
 
 
 @pytest.mark.long
+def test_a_finished_training_gets_the_rows_of_its_closed_database_back(runner):
+    names = ["epochs", "spawn_members", "kill", "defaults", "sqlite", "clears_table"]
+    result = runner.check(Program(complete([*names, "removes_by_pattern"]), 34062))
+    assert result.verdict.value.startswith("equal"), result
+    assert result.struck == ["kill@step:25/32"]
+
+
+@pytest.mark.long
 def test_a_script_that_skips_its_unfinished_training_and_fails_gets_the_remedy(runner):
     names = ["shell_script", "requeue_after_kill", "shell_skips_existing", "script_fails"]
     result = runner.check(Program(complete(names), 32150))

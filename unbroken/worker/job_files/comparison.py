@@ -101,9 +101,7 @@ class Comparison:
         if repair is Repair.NONE:
             _restore_time(kept)
             return
-        may_be_emptied = (
-            is_open and self.is_repeat and self.is_same_code and not self.is_job_running
-        )
+        may_be_emptied = self.is_repeat and self.is_same_code and not self.is_job_running
         tables = {table for path, table in self.emptied if path == kept.path}
         if may_be_emptied and refill(kept.copy, kept.path, tables):
             self.put_back.append(kept.path)

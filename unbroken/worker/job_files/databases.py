@@ -3,7 +3,7 @@
     base = sqlite3.connect("out/metrics.db")
     base.execute("drop table if exists metrics")
 
-The script keeps its connection, so the file can be neither replaced nor overwritten. SQLite's own
+The script may keep its connection, so the file can be neither replaced nor overwritten. SQLite's own
 backup writes it under the locks that the connection respects.
 """
 
