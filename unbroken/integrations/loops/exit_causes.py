@@ -7,8 +7,9 @@ from the source. `LoopRun` calls this module because one condition may also stan
         return step >= last_step or time.time() > deadline
 
 Right after this has returned True, `step >= last_step` is evaluated once more, with the call's
-arguments. If it is false, the clock was the cause, and the run is paused. For a flag that the loop
-itself assigns, a hook has seen which operand was true (`Site.causes`).
+arguments. If it is false, the clock was the cause, and the run is paused. The function's helpers
+are read in the same way. For a flag that the loop itself assigns, a hook has seen which operand was
+true (`Site.causes`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,13 @@ from types import FrameType
 from typing import Any, Literal, cast
 
 from unbroken.integrations.loops.levels import Level
-from unbroken.integrations.loops.pauses import READINGS, is_pause, reasons_to_return
+from unbroken.integrations.loops.pauses import (
+    MAX_DEPTH,
+    READINGS,
+    is_pause,
+    may_call_pause,
+    reasons_to_return,
+)
 from unbroken.integrations.loops.sites import SOURCES, ExitCondition, Site, last_name, unconverted
 
 Why = Literal["pause", "end", "unknown"]
@@ -38,29 +45,44 @@ def why_true(site: Site, condition: ast.expr, frame: FrameType) -> Why | None:
     """
     if is_pause(site, condition):
         return "pause"
-    call = unconverted(condition)
-    if not isinstance(call, ast.Call):
+    pauses, ends = _reasons_of(condition, frame.f_globals | dict(frame.f_locals), 0)
+    if not pauses:
         return None
-    names = frame.f_globals | dict(frame.f_locals)
+    if any(value is not _UNKNOWN and value for value in ends):
+        return "end"
+    # An end such as `has_converged()` cannot be repeated, but a clock or a file can be read again.
+    is_due = any(value is not _UNKNOWN and value for value in pauses)
+    return "pause" if is_due or not any(ends) else "end"
+
+
+def _reasons_of(
+    condition: ast.expr, names: dict[str, Any], depth: int
+) -> tuple[list[Any], list[Any]]:
+    """Evaluate the pauses and the ends for which a call and its helpers may have returned True."""
+    call = unconverted(condition)
+    if not isinstance(call, ast.Call) or depth > MAX_DEPTH:
+        return [], []
     function = evaluate(call.func, names)
     code = getattr(_undecorated(function), "__code__", None)
     if code is None or code.co_filename not in SOURCES:
-        return None
+        return [], []
     pauses, ends = reasons_to_return(SOURCES[code.co_filename], code)
-    if not pauses:
-        return None
+    # The source alone decides whether there is a pause, so that all ranks then ask each other.
+    helpers = [end for end in ends if end is not None and may_call_pause(end)]
+    if not (pauses or helpers or (depth and ends)):
+        return [], []
     inner = _names_in_call(function, call, names)
-    values = [_UNKNOWN if end is None else evaluate(end, inner) for end in ends]
+    of_ends = [_UNKNOWN if end is None else evaluate(end, inner) for end in ends]
     for statement in cast(ast.FunctionDef, SOURCES[code.co_filename].scope_of(code)).body:
         match statement:  # as in `elapsed = time.time() - began`
             case ast.Assign([ast.Name(name)], value):
                 inner[name] = evaluate(value, inner, READINGS)
-    if any(value is not _UNKNOWN and value for value in values):
-        return "end"
-    # An end such as `has_converged()` cannot be repeated, but a clock or a file can be read again.
-    readings = (evaluate(one, inner, READINGS) for one in pauses)
-    is_due = any(value is not _UNKNOWN and value for value in readings)
-    return "pause" if is_due or not any(values) else "end"
+    of_pauses = [evaluate(one, inner, READINGS) for one in (*pauses, *helpers)]
+    for reason in filter(None, (*pauses, *ends)):
+        more_pauses, more_ends = _reasons_of(reason, inner, depth + 1)
+        of_pauses += more_pauses
+        of_ends += more_ends
+    return of_pauses, of_ends
 
 
 def cause_of_pause(

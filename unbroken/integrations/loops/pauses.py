@@ -26,6 +26,7 @@ from unbroken.integrations.loops.sites import (
     last_name,
     own_nodes,
     sources_with,
+    unconverted,
 )
 
 _EXTERNAL_FUNCTIONS = frozenset(
@@ -46,7 +47,7 @@ _ADDITIONS = ("add", "append")
 _OVERWRITES = ("copy_", "fill_")
 """These methods give an object a value without an assignment."""
 
-_MAX_DEPTH = 5
+MAX_DEPTH = 5
 """How many assignments and calls are followed from a condition."""
 
 
@@ -135,13 +136,23 @@ def reasons_to_return(
     return pauses, ends
 
 
+def may_call_pause(condition: ast.expr, depth: int = 0) -> bool:
+    """Return True for a call of a function that may return a true value because of a pause."""
+    is_call = isinstance(call := unconverted(condition), ast.Call) and depth < MAX_DEPTH
+    return any(
+        _is_external(reason, source, scope, 0) or may_call_pause(reason, depth + 1)
+        for statement, source, scope in (_returns(last_name(call)) if is_call else ())
+        for reason in filter(None, _reasons([statement], source, scope, 0))
+    )
+
+
 def _reasons(
     statements: Iterable[ast.AST], source: Source, scope: Scope, depth: int
 ) -> Iterator[ast.expr | None]:
     """Yield what makes these statements return or assign a true value, through local variables."""
     for statement in statements:
         value = getattr(statement, "value", None)
-        if not isinstance(statement, ast.Return | ast.Assign) or depth > _MAX_DEPTH:
+        if not isinstance(statement, ast.Return | ast.Assign) or depth > MAX_DEPTH:
             yield None
             continue
         if value is None or _is_initial(value):
@@ -199,7 +210,7 @@ def _is_external(
     def is_external(part: ast.AST, functions: frozenset[str] = functions) -> bool:
         return _is_external(part, source, scope, depth, functions)
 
-    if depth > _MAX_DEPTH:
+    if depth > MAX_DEPTH:
         return False
     if _key_of(node) and _are_all_external(_assignments(node, source, scope), depth, functions):
         return True

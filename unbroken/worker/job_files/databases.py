@@ -3,8 +3,8 @@
     base = sqlite3.connect("out/metrics.db")
     base.execute("drop table if exists metrics")
 
-The script may keep its connection, so the file can be neither replaced nor overwritten. SQLite's own
-backup writes it under the locks that the connection respects.
+The script may keep its connection, so the file can be neither replaced nor overwritten. SQLite's
+own backup writes it under the locks that the connection respects.
 """
 
 from __future__ import annotations

@@ -100,6 +100,37 @@ LOOPS = {
         """,
         7,
     ),
+    "in a function whose helpers test both": (
+        """
+        def is_wanted(name):
+            return (folder / name).exists()
+        def is_last(step, last=14):
+            return step >= last
+        def should_stop(step):
+            return is_last(step) or is_wanted("stop")
+        for step in range(99):
+            train(step)
+            if should_stop(step):
+                break
+        """,
+        7,
+    ),
+    "in a method that only calls another": (
+        """
+        class Limits:
+            last = 14
+            def check(self, step):
+                return step >= self.last or (folder / "stop").exists()
+        def should_stop(limits, step):
+            return limits.check(step)
+        limits = Limits()
+        for step in range(99):
+            train(step)
+            if should_stop(limits, step):
+                break
+        """,
+        7,
+    ),
     "in a decorated function": (
         """
         class Limits:
