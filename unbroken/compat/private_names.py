@@ -35,6 +35,7 @@ TORCH: Names = {
     "torch.utils.data:DataLoader": "_get_iterator _iterator _index_sampler",
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": """
         _dataset _get_data _num_workers _reset _sampler_iter _shutdown _task_info _tasks_outstanding
+        _num_yielded _index_sampler
     """,
     "torch.utils.data.dataloader:_SingleProcessDataLoaderIter": "_dataset_fetcher",
     "torch.utils.data._utils.fetch": "_MapDatasetFetcher _IterableDatasetFetcher",

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import os
-import warnings
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from contextlib import ExitStack
@@ -20,7 +19,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.core.errors import LayoutMismatch, SaveWarning
+from unbroken.core.errors import LayoutMismatch
 from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hook_changes import HookChanges
@@ -547,8 +546,8 @@ class OwnModels:
     """The state of models that callbacks keep beside the trained one, such as weight averages.
 
     Some are created in `on_train_start`, after the state is loaded, so `begin` fills them. Models
-    created later are reported and not saved, unless they are in `in_states`, the modules that
-    `RankPart` saves with a callback's state.
+    created later are held state, or are in `in_states`, the modules that `RankPart` saves with a
+    callback's state.
     """
 
     def __init__(self, trainer: Any, in_states: Container[nn.Module] = ()) -> None:
@@ -557,7 +556,6 @@ class OwnModels:
         self._models = self._find()
         self._saved: Mapping[str, Any] | None = None
         self._is_training = False
-        self._told: set[str] = set()
 
     def begin(self, *, is_mid: bool) -> None:
         """Fill the models that hooks have created, before the first pass.
@@ -603,18 +601,6 @@ class OwnModels:
         if self._saved is not None:
             return self._saved
         found = self._find()
-        unsaved = {name for name, one in found.items() if one not in self._in_states}
-        if self._is_training and (late := unsaved - self._models.keys() - self._told):
-            self._told |= late
-            text = (
-                "created after training began, so they are not restored after a restart: "
-                f"{', '.join(sorted(late))}"
-            )
-            warnings.warn(
-                f"models of callbacks were {text}. Create them in setup() or on_train_start()",
-                SaveWarning,
-                stacklevel=2,
-            )
         # A callback may have replaced one of its models since the last snapshot.
         self._models |= {name: one for name, one in found.items() if name in self._models}
         return {name: one.state_dict() for name, one in self._models.items()}

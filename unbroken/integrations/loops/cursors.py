@@ -19,13 +19,12 @@ A snapshot may name the class `Cursor` with its module, so neither can be rename
 
 from __future__ import annotations
 
-import gc
 import io
 import itertools
 import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import isgeneratorfunction
-from types import FrameType, GeneratorType
+from types import GeneratorType
 from typing import Any, NamedTuple, SupportsIndex
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -45,6 +44,7 @@ from unbroken.integrations.loops.loader_tracker import (
     batch_digest,
 )
 from unbroken.integrations.loops.passes import Pass
+from unbroken.state.discovery.iterators import inner_iterators
 from unbroken.state.packing import fingerprint_of
 
 MAX_DRAWS = 8
@@ -56,7 +56,6 @@ They are also saved for the first item. Items that draw no random numbers do not
 MAX_COUNTER = 10**9
 """A generator's larger integers are not compared after a replay, because they may be timestamps."""
 
-_MAX_MEMBERS = 200
 _END = object()
 
 
@@ -370,28 +369,8 @@ class Cursor:
         return {}
 
     def inner_iterators(self) -> list[Any]:
-        """Return the wrapped iterator, and the iterators that it reads from, from the outermost.
-
-        They are found through the garbage collector's references. The result also has the tuples,
-        frames and attribute dicts that lead to them.
-        """
-        found, seen = [self._iterator], set()
-        for member in found:
-            if (
-                issubclass(type(member), Pass | _BaseDataLoaderIter | io.IOBase)
-                or len(found) > _MAX_MEMBERS
-            ):
-                continue
-            if type(member) is itertools.cycle:
-                continue
-            for child in gc.get_referents(member)[:_MAX_MEMBERS]:
-                is_attributes = type(child) is dict and child is getattr(member, "__dict__", None)
-                if id(child) not in seen and (
-                    is_attributes or issubclass(type(child), Iterator | tuple | FrameType)
-                ):
-                    seen.add(id(child))
-                    found.append(child)
-        return found
+        """Return the wrapped iterator, and those that it reads from, from the outermost."""
+        return inner_iterators(self._iterator, closed=(Pass, itertools.cycle))
 
     # -- resuming ----------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ items can change. The *set-up* is what the script runs before its first step.
     views            lets new tensors share their memory again
     in_place         saves the whole content of an object that is not walked
     functions        finds a function or a lambda again in a restarted script
+    iterators        finds the iterators that another one reads from
     clocks, handles  recognize timers, pids and descriptors, which must not be restored
     process_values   recognizes durations, and the flags that say whether a file is open
     tasks            marks the tasks of progress bars

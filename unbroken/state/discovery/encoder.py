@@ -151,7 +151,7 @@ class Encoder:
                 return node
             case Kind.CODE if cls is FunctionType and (place := functions.place_of(value)):
                 return ["function", *place]
-            case Kind.CODE if address := functions.address_of(value):
+            case Kind.CODE | Kind.OBJECT if address := functions.address_of(value):
                 return ["code", *address]
             case Kind.CODE if cls is functools.partial and _binds_scalars(value):
                 address = functions.address_of(value.func)

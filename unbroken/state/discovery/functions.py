@@ -18,6 +18,7 @@ from traceback import walk_stack
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType
 from typing import Any
 
+import numpy as np
 import torch
 
 from unbroken.state.discovery.origins import is_from_project, module_name
@@ -26,8 +27,8 @@ _COMPUTING = (
     *("math.", "torch._C._nn.", "torch.autograd.grad_mode.", "torch.nn.", "torch.optim."),
     "transformers.optimization.",
 )
-"""A snapshot may name the project's code, torch's operators and the code of these modules. It must
-not be able to hand the script a function such as `os.system`.
+"""A snapshot may name the project's code, the operators of torch and NumPy, and the code of these
+modules. It must not be able to hand the script a function such as `os.system`.
 """
 
 _BUILT_IN = (print, min, max, operator.lt, operator.le, operator.gt, operator.ge)
@@ -37,8 +38,9 @@ def address_of(code: Any) -> list[str] | None:
     """Return the arguments of `code_at`, or None if they would not give this function or class."""
     if not _may_name(code):
         return None
-    name = code.__name__ if type(code) is BuiltinFunctionType else code.__qualname__
-    address = [module_name(code.__module__), name]
+    is_native = type(code) in (BuiltinFunctionType, np.ufunc)
+    module = "numpy" if type(code) is np.ufunc else module_name(code.__module__)
+    address = [module, code.__name__ if is_native else code.__qualname__]
     return address if code_at(*address) is code else None
 
 
@@ -52,7 +54,7 @@ def code_at(module: str, name: str) -> Any:
 def _may_name(code: Any) -> bool:
     is_native = type(code) is BuiltinFunctionType
     if not is_native and type(code) is not FunctionType and not issubclass(type(code), type):
-        return False
+        return type(code) is np.ufunc
     if f"{code.__module__}.".startswith(_COMPUTING) or any(code is one for one in _BUILT_IN):
         return True
     if is_native:

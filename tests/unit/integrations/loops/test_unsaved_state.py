@@ -29,8 +29,8 @@ HIDDEN = {
         "",
     ),
     "cache in C": (
-        "import functools; cached = functools.cache(lambda key: torch.rand(()).item())",
-        "cached(step % 2)",
+        "import functools; cached = functools.cache(torch.rand)",
+        "cached(1 + step % 2)[0]",
         "",
     ),
     "running hash": (

@@ -226,6 +226,7 @@ class HeldState:
         """Call before a boundary. With `is_thorough`, its scans search and hash everything."""
         self._is_thorough = is_thorough
         if self._selection is not None:
+            self._selection.step = step
             self._selection.graph.audit.note_step(step, is_last=is_thorough)
 
     def scan(self, rank_state: Mapping[str, Any]) -> None:

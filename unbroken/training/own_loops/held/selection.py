@@ -92,6 +92,7 @@ class Selection:
         variables: The paths that the user has chosen to save or to leave. They get no fate here.
 
     Attributes:
+        step: The number of finished steps, once the caller has set it.
         saved: The changes that the last `update` has chosen for the snapshot.
         encoder: The encoder that has the tensors of those changes.
         left, lost: The paths with these fates at the last `update`.
@@ -119,6 +120,7 @@ class Selection:
         # The large values that are left to the script. They are not encoded again.
         self._large_and_left: dict[str, Fate] = {}
         self._unsaved_data = UnsavedData()
+        self.step: int | None = None
         self._reads: dict[type, Reads] = {}
         self._files: dict[type, frozenset[str]] = {}
         # What the graph cannot watch, or has stopped watching. These paths may have changed.
@@ -145,9 +147,12 @@ class Selection:
         while True:
             self.encoder = HeldEncoder(self.graph, self.initial_entries, self._models)
             encoded = [self.encoder.encode(*assignment) for assignment in assignments]
+            for one in encoded:
+                self._leave_handles_in_dict(one)
             referenced |= self.encoder.referenced
             lost_data |= self.encoder.too_deep
             fates |= self._decide_fates(encoded, are_saved_elsewhere)
+            lost_data |= self._data_iterators(encoded)
             self._large_and_left |= {
                 one.name: Fate.LEFT
                 for one in encoded
@@ -168,6 +173,36 @@ class Selection:
         self.left = [name for name, fate in fates.items() if fate is Fate.LEFT]
         self.left += [name for name in self._unwatched if not self._variables.names(name)]
         self.lost = [name for name, fate in fates.items() if fate is Fate.LOST]
+        self.lost += [name for name in self.graph.lost if name in lost_data]
+
+    def _leave_handles_in_dict(self, one: EncodedChange) -> None:
+        """Save a dict such as `{"count": 5, "log": file}` without the file and its guards."""
+        if one.change.key is not None or not one.unsavable or kind_of(one.value) is not Kind.DICT:
+            return
+        pairs = [pair for pair in one.change.node if type(pair[0]) is str]
+        handles = frozenset(key for key, node in pairs if _is_handle(node))
+        if len(handles) == len(one.unsavable):
+            one.unsavable, files = [], self._files_of(self._owner_of(one))
+            for pair in pairs:
+                key, node = pair
+                if key in handles or (type(node) is bool and may_guard(key, node, handles, files)):
+                    pair[1] = ["first", one.change.path, key]
+
+    def _data_iterators(self, encoded: list[EncodedChange]) -> set[str]:
+        """Return the attributes that hold an iterator which feeds the steps.
+
+        A script that calls unbroken in its own loop positions the iterators in its variables.
+        """
+        graph = self.graph
+        found = [(path, graph.objects.get(path), graph.owners[path]) for path in graph.lost]
+        found += [(one.name, one.value, self._owner_of(one)) for one in encoded if one.unsavable]
+        return {
+            path
+            for path, value, owner in found
+            if kind_of(value) is Kind.ITERATOR and not (owner.is_variable and graph.loop)
+            if self.step is not None and not self._variables.names(path)
+            if self._unsaved_data.feeds_steps(path, value, self.step)
+        }
 
     def _is_lost_data(self, one: EncodedChange) -> bool:
         """Return True if a value that cannot be saved is surely training state."""
@@ -367,6 +402,11 @@ def _names_of(one: EncodedChange, owner: Owner) -> list[str]:
     """Return the attributes and keys that lead from the owner to a change, or else its own name."""
     path = one.change.path if one.change.key == "cell_contents" else one.name
     return names_in_path(path.removeprefix(owner.path)) or names_in_path(path)[-1:] or [""]
+
+
+def _is_handle(node: Any) -> bool:
+    """Return True for the node of a file, a thread or the like."""
+    return type(node) is list and node[0] == "keep" and node[2] is True
 
 
 def _is_window(value: Any) -> bool:
