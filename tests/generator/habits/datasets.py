@@ -101,7 +101,7 @@ for suffix, (weight, options) in WORKERS.items():
             name + suffix,
             weight,
             tags="loader picklable_in_worker" if options else "loader",
-            excludes="ranks",
+            excludes="ranks new_dataset_each_epoch",  # which replaces the loader
             build=f"loader = torch.utils.data.DataLoader({kind}(data), 8, shuffle=True{options})",
             **parts,
         )

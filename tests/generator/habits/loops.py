@@ -442,6 +442,7 @@ habit(
     0.5,
     "NeMo Automodel",
     tags="loader",
+    excludes="lightning",  # on several ranks, it refuses a list as the batch sampler
     imports="from torchdata.stateful_dataloader import StatefulDataLoader",
     build="""
     plan = torch.arange(8 * BATCHES).reshape(-1, 8).tolist()

@@ -229,8 +229,8 @@ habit(
         torch.backends.cudnn.benchmark = True
     """,
     after="""
-    settings = os.getenv("WEIGHT_NOISE"), torch.backends.cudnn.benchmark
-    Path(out, "settings.txt").write_text(str(settings))
+    switches = os.getenv("WEIGHT_NOISE"), torch.backends.cudnn.benchmark
+    Path(out, "switches.txt").write_text(str(switches))
     """,
 )
 habit(

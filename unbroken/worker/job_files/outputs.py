@@ -77,7 +77,9 @@ class Outputs:
         self.hidden: set[str] = set()
         self.listed_folders: set[str] = set()
         self._last_section: dict[str, int] = {}
-        self._earlier_writes = {(one.path, one.section) for one in history.entries(Output)}
+        # A folder that `note_open` has recorded says nothing of the files in it.
+        writes = (one for one in history.entries(Output) if not (one.is_folder and one.existed))
+        self._earlier_writes = {(one.path, one.section) for one in writes}
         self._inherited: set[str] = set()
         """What the trainings of a different command have written."""
         self._of_other_launches: set[str] = set()

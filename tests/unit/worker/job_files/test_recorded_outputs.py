@@ -242,6 +242,21 @@ def test_what_a_training_has_removed_stays_removed_after_its_set_up_is_repeated(
     assert sorted(os.listdir()) == ["kept0", "kept1"]
 
 
+def test_it_also_stays_removed_beside_an_open_log_in_a_numbered_folder(job):
+    for first, last in ((0, 3), (3, 6)):
+        with job.start():
+            os.makedirs("out/1", exist_ok=True)
+            Path("out/1/initial").write_text("untrained")
+            with open("out/1/train.log", "a"):
+                job.train(first)
+                for step in job.steps(last):
+                    if step == 2:
+                        os.remove("out/1/initial")
+                if last == 6:
+                    job.finish()
+    assert os.listdir("out/1") == ["train.log"]
+
+
 def test_a_file_stays_if_only_a_lost_step_has_removed_it(job):
     for first, last, removes in ((0, 4, True), (1, 6, False)):
         with job.start():
