@@ -115,7 +115,8 @@ def _nodes_of(files: Iterable[str], name: str) -> list[ast.AST]:
     """Return the syntax of the files that mention a name."""
     nodes: list[ast.AST] = []
     for text in ("".join(linecache.getlines(file)) for file in files):
-        with suppress(SyntaxError):  # the file has been edited since its import
+        # The file may have been edited since its import.
+        with suppress(SyntaxError, ValueError, RecursionError):
             nodes += ast.walk(ast.parse(text)) if name in text else ()
     return nodes
 
