@@ -4,6 +4,8 @@
 class Variables(dict):
     """Stands in for a stack of one frame."""
 
+    functions = ("<module>",)
+
     def read(self):
         return [dict(self)]
 

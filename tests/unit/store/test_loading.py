@@ -132,10 +132,11 @@ def test_a_reader_that_stops_early_leaves_no_thread(tmp_path: Path) -> None:
     trainer = start(tier)
     parts = [part(f"/p{i}", os.urandom(CHUNK_BYTES)) for i in range(AHEAD_BYTES // CHUNK_BYTES + 4)]
     manifest = manifest_of(trainer.repository, trainer.save(10, logical=parts))
-    before = threading.active_count()
+    before = set(threading.enumerate())
     pieces = read_pieces(tier, manifest, manifest.pieces)
     next(pieces)
-    assert threading.active_count() > before
+    # The trainer's save, or an earlier test, may start other threads meanwhile.
+    readers = [one for one in set(threading.enumerate()) - before if "side by side" in one.name]
     pieces.close()
-    assert threading.active_count() == before
+    assert readers and not any(one.is_alive() for one in readers)
     assert sum(1 for _ in read_pieces(tier, manifest, manifest.pieces)) == len(manifest.pieces)

@@ -115,7 +115,7 @@ def test_a_changed_table_that_cannot_be_saved_stops_the_resume(tmp_path):
     [
         ("rows", "v = v.select(range(len(v) - 1))"),
         ("None", "v = rows.shuffle(seed=0) if step == 1 else v"),
-        ("functools.partial(max, 0)", "v = functools.partial(max, v(0) + 1)"),
+        ("functools.partial(round, 0)", "v = functools.partial(round, v(0) + 1)"),
     ],
 )
 def test_replaced_data_that_cannot_be_saved_stops_the_resume(tmp_path, first, change):
