@@ -139,8 +139,9 @@ class Encoder:
             # An average that training creates must not be lost for the sake of its lock or logger.
             case Kind.OBJECT if cls in LOCKS:
                 return ["lock", LOCKS.index(cls)]
-            case Kind.OBJECT if cls is logging.RootLogger or (
-                cls is logging.Logger and not value.handlers
+            # A logger on its own is left to the script, which may add handlers as it makes it.
+            case Kind.OBJECT if depth > 1 and (
+                cls is logging.RootLogger or (cls is logging.Logger and not value.handlers)
             ):
                 return ["logger", value.name]
             case Kind.BUFFER if cls is bytearray:

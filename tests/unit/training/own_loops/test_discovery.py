@@ -6,6 +6,7 @@ import collections
 import copy
 import functools
 import itertools
+import logging
 import math
 import random
 import threading
@@ -511,6 +512,13 @@ def test_I39_settings_are_restored_beside_a_guard_and_a_duration():
     process.holder.measure()
     restarted = Process(build, process.snapshot())
     assert vars(restarted.holder) == {"is_frozen": True, "time_mask_prob": 0.2}
+
+
+def test_a_logger_that_is_set_up_on_first_use_is_set_up_again():
+    build = callback_with(logger=lambda: None)
+    process = Process(build)
+    process.holder.logger = logging.getLogger("train")  # as after `logging.basicConfig(...)`
+    assert Process(build, process.snapshot()).holder.logger is None
 
 
 def test_a_flag_beside_data_that_cannot_be_saved_is_left_so_that_the_script_prepares_it_again():
